@@ -55,7 +55,8 @@ class Corpus:
 
 
 def seen_prompts() -> Corpus:
-    conversations = [each["turns"] for each in islice(everyday.conversations(Random(0)), NUM_GENERATED)]  # noqa: S311
+    generated = islice(everyday.conversations(Random(0)), NUM_GENERATED)  # noqa: S311
+    conversations: list[Sequence[str]] = [each["turns"] for each in generated]
     conversations += [each.turns[::2] for each in (*TUNING, *SCREENING, WARM_UP)]
     for file in (ROOT / "tools/general_draft/prompts").glob("*.txt"):
         lines = file.read_text(encoding="utf-8").splitlines()

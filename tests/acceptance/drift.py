@@ -9,8 +9,7 @@ canary  Three routers, each in its own processes, share only Redis. An n-gram ca
         an invalid rules file must then start with the fleet's rules and result.
 loop    The retraining workflow must work end to end: the drafter degrades and is turned off, traffic is captured, the
         last healthy checkpoint is fine-tuned on it for a few steps, and the result is promoted as a canary. The
-        checkpoint would beat the degraded drafter without training, so this does not measure a gain from training;
-        `bench training` does.
+        checkpoint would beat the degraded drafter without training, so this does not measure a gain from training.
 calm    At most one alarm in 100,000 rounds of mixed prompts, greedy and sampled. This takes about 15 minutes.
 rule    The drift rule of deploy/guardrails.yaml, on generated traffic (see drift_traffic) and without processes. It
         must raise no alarm in 100,000 requests, and fire within 200 requests whenever acceptance is halved, on one

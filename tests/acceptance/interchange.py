@@ -1,7 +1,7 @@
 """Checks that vLLM's `speculators` package computes the same logits from our exported drafters as we do.
 
 By default this uses small random DSpark, DFlash and EAGLE-3 drafters for a random target, so --quick changes nothing.
---drafter and --model select a trained drafter instead. `make interchange` creates an environment with `speculators` and
+--drafter and --model select a trained drafter instead. `make bench NAME=interchange` installs `speculators` and
 runs this in it.
 
 The bar: in float32, no output differs by more than 1e-3 of the largest magnitude.

@@ -17,7 +17,7 @@ def load_reference(folder: Path) -> Any:
     try:
         model_module = importlib.import_module("speculators.model")
     except ModuleNotFoundError as error:
-        sys.exit(f"{error}: run `make interchange`, which installs speculators in a separate environment")
+        sys.exit(f"{error}: run `make bench NAME=interchange`, which installs speculators")
     config = importlib.import_module("speculators.config").SpeculatorModelConfig.from_pretrained(str(folder))
     config.transformer_layer_config._attn_implementation = "eager"  # how speculators selects its attention
     return model_module.SpeculatorModel.from_pretrained(str(folder), config=config).eval().float()

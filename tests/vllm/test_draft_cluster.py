@@ -4,6 +4,7 @@ import asyncio
 import json
 
 import torch
+import transformers
 from paceline.local.cluster import ClusterSpec
 from paceline.sampling.sampler import Row, sample
 from paceline.types.params import SamplingParams
@@ -11,7 +12,7 @@ from paceline_client import AsyncClient, Speculation
 
 from tests.e2e.hosting import PATIENT, hosted_cluster, logs_on_failure
 from tests.vllm.cpu_settings import CPU_ARGS
-from tests.vllm.kit import K, reference_tokens, save_tiny
+from tests.vllm.kit import TINY, K, reference_tokens, save_tiny
 from tests.waiting import until
 
 PROMPT = list(range(40, 60))
@@ -20,9 +21,17 @@ LENGTH = {"max_tokens": 24, "ignore_eos": True}
 
 @torch.no_grad()
 def save_pair(folder):
-    """The draft model is the target with a noisy LM head, so it is sometimes right."""
-    target, draft = save_tiny(folder / "target"), save_tiny(folder / "draft")
-    draft.load_state_dict(target.state_dict())
+    """The draft model is the target with a noisy LM head, so it is sometimes right.
+
+    The target's further layers add nothing but time. A draft model as slow as its target could never draft ahead.
+    """
+    draft = save_tiny(folder / "draft")
+    target = save_tiny(folder / "target", transformers.LlamaConfig(**TINY | {"num_hidden_layers": 24}))
+    for layer in target.model.layers:
+        layer.self_attn.o_proj.weight.zero_()
+        layer.mlp.down_proj.weight.zero_()
+    target.load_state_dict(draft.state_dict(), strict=False)
+    target.save_pretrained(folder / "target")
     draft.lm_head.weight += 0.04 * torch.randn_like(draft.lm_head.weight)
     draft.save_pretrained(folder / "draft")
     return target, draft

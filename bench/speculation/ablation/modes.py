@@ -83,7 +83,7 @@ def measure(scenarios: Mapping[str, Scenario], recorded: ranks.Recording, seeds:
         print(f"{name}: {', '.join(f'{policy} {speed:.3f}' for policy, speed in speeds.items())}")
         chosen_speeds.append(speeds.pop(Policy.CHOSEN))
         shares.append(chosen_speeds[-1] / max(speeds.values()))
-        met.append(stats.at_least(f"{name}, share of the best fixed mode's speed", shares[-1], BEST_MODE_BAR))
+        met.append(stats.goal_at_least(f"{name}, share of the best fixed mode's speed", shares[-1], BEST_MODE_BAR))
     print(
         f"geometric mean of the router's choice, as a multiple of plain decoding: {geometric_mean(chosen_speeds):.3f}"
     )

@@ -1,4 +1,4 @@
-"""The wheel build hook, without real compilation, which `make wheel-test` covers."""
+"""The wheel build hook, without real compilation, which `make bench NAME=wheel` covers."""
 
 from __future__ import annotations
 
