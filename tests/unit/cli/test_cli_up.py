@@ -131,7 +131,9 @@ def _demo_spec(tmp_path: Path, server: Scripted) -> ClusterSpec:
     return ClusterSpec(model="fake", commands=commands, log_dir=tmp_path)
 
 
-async def test_the_demo_completes_each_kind_of_text_and_stops(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_demo_completes_each_kind_of_text_and_stops(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     with Scripted() as server:
         assert await run(_demo_spec(tmp_path, server), demo=True, color=False) == 0
     out, err = capsys.readouterr()
