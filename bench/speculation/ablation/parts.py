@@ -35,4 +35,4 @@ def measure(recording: Recording, pool: Executor) -> bool:
 
 def judge(part: str, gains_by_load: list[float]) -> bool:
     met = stats.goal_at_least(f"{part}, at its best load", max(gains_by_load), BEST_LOAD_BAR)
-    return stats.goal_at_least(f"{part}, at its worst load", min(gains_by_load), WORST_LOAD_BAR) and met
+    return stats.at_least(f"{part}, at its worst load", min(gains_by_load), WORST_LOAD_BAR) and met

@@ -219,7 +219,7 @@ def test_the_newer_store_wins_and_a_list_gives_its_gguf_model(runners, missing, 
     weights, parameters = pull_list(runners, missing)[chosen]
     assert parse("tide:1b").source() == weights
     assert parse(str(weights)).model_id == "tide:1b"
-    assert ollama.parameters_blob(ollama.manifest_of(weights, "tide:1b")).samefile(parameters)
+    assert ollama.layer_blob(ollama.manifest_of(weights, "tide:1b"), "params").samefile(parameters)
 
 
 def test_a_list_without_a_gguf_model_is_explained():
