@@ -162,7 +162,7 @@ async def test_overlong_prompts_on_standard_input_are_rejected(cluster: HostedCl
     generate = ("generate", "--address", cluster.address, "--raw", "-")
     for name, prompt, text in (
         ("longer than the context", "a" * (CONTEXT_LENGTH + 1), "prompt: expected 1 to"),
-        ("a message of 8 MB", "é" * 3_999_999, "larger than max"),
+        ("a message of 8 MB", "é" * 3_999_999, "exceeds the limit of 4194304 bytes"),
         ("longer than the program takes", "a" * 4_000_001, "PROMPT: expected"),
     ):
         result = await paceline(*generate, stdin=prompt)

@@ -213,9 +213,9 @@ async def test_errors_name_the_invalid_parameter(client: AsyncOpenAI) -> None:
     with pytest.raises(openai.BadRequestError, match="temperature") as invalid:
         await client.chat.completions.create(model="", messages=MESSAGES, temperature=-1)
     assert (invalid.value.param, invalid.value.code) == ("temperature", "invalid_value")
-    with pytest.raises(openai.BadRequestError, match="verbosity") as unsupported:
-        await client.chat.completions.create(model="", messages=MESSAGES, verbosity="high")
-    assert (unsupported.value.param, unsupported.value.code) == ("verbosity", "unsupported_parameter")
+    with pytest.raises(openai.BadRequestError, match="modalities") as unsupported:
+        await client.chat.completions.create(model="", messages=MESSAGES, modalities=["text", "audio"])
+    assert (unsupported.value.param, unsupported.value.code) == ("modalities", "unsupported_parameter")
     with pytest.raises(openai.NotFoundError):
         await client.models.retrieve("nobody/nothing")
     await assert_completion_stream_matches(client)

@@ -299,7 +299,8 @@ async def test_media_in_a_result_becomes_a_note_and_its_text_is_kept(path, part,
         response = await served.http.post(path, json=body)
         await served.http.post(path.removesuffix("/count_tokens"), json=body)
     assert warnings_of(response.json()) == [("omitted_content", field)]
-    assert f"Before.\n[The {medium} was left out, because the model reads only text.]\nAfter." in script.prompts[0]
+    reason = "the model reads only text" if medium == "image" else "the model cannot read it"
+    assert f"Before.\n[The {medium} was left out, because {reason}.]\nAfter." in script.prompts[0]
 
 
 @pytest.mark.parametrize(
