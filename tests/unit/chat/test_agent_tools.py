@@ -279,7 +279,8 @@ def with_result(path, *parts):
     ("path", "part", "medium", "field"),
     [
         ("/v1/responses", {"type": "input_image", "image_url": IMAGE}, "image", "input.2.output.1"),
-        ("/v1/responses", {"type": "input_file", "file_data": IMAGE}, "file", "input.2.output.1"),
+        ("/v1/responses", {"type": "input_file", "file_data": IMAGE}, "image", "input.2.output.1"),
+        ("/v1/responses", {"type": "input_file", "file_data": "JVBERi0="}, "file", "input.2.output.1"),
         ("/v1/responses", {"type": "hologram"}, "content", "input.2.output.1"),
         ("/v1/chat/completions", {"type": "image_url", "image_url": {"url": IMAGE}}, "image", "messages.2.content.1"),
         ("/v1/chat/completions", {"type": "input_audio", "input_audio": {}}, "audio", "messages.2.content.1"),
