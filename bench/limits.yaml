@@ -101,3 +101,18 @@ tool_scaling:
 
 traces_load:
   "speed, *": 0.9
+
+ablation:
+  "all deciders, against K = 4, at its best load": 1.16
+  "all deciders, against K = 4, at its worst load": 1.02
+  "controller, against always waiting, at its best load": 1.02
+  "controller, against always waiting, at its worst load": 0.97
+  "draft length, against 4 tokens, at its best load": 1.06
+  "draft length, against 4 tokens, at its worst load": 0.98
+  "prefill policy, against prefilling at once, at its best load": 1.08
+  "prefill policy, against prefilling at once, at its worst load": 0.97
+  "choice of proposer, against the model alone, at its best load": 1.13
+  "choice of proposer, against the model alone, at its worst load": 1
+
+ablation_modes:
+  "services on one core, 64 streams, *": 0.91
