@@ -27,11 +27,11 @@ from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES, WorkerServer
 from paceline.runtime.threads.offload import offload
 from paceline.types.errors import DeadlineExceeded, Described, InvalidRequest, NotFound
 from paceline.types.requests import EACH_ROUND, MAX_CHUNK_ROUNDS, Delivery, Request, Started
+from paceline.types.response_ids import MAX_ID_CHARS
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
 SERVICE_NAME = generation.DESCRIPTOR.services_by_name["GenerationService"].full_name
-MAX_ID_CHARS = 128
 _IDEMPOTENCY_KEY = re.compile(r"[\w-]{16,128}", re.ASCII)
 _RETRY_NUMBER = re.compile(r"[0-9]{1,9}")
 _KEEP_ALIVE = generation.GenerateResponse()

@@ -252,7 +252,7 @@ class _Api:
     async def _output(
         self, endpoint: Endpoint, tenant: str, chosen_id: str, recalled: Recalled, parsed: ParsedRequest
     ) -> tuple[str, OutputBuilder, Callable[[], Awaitable[None]] | None]:
-        """Return the prefix of the response's id, its builder, and what stores it."""
+        """Return the response's id prefix, its output builder, and a callback that stores it, or None."""
         chat, body = CompletionBuilder(parsed, self._backend.token_reader), recalled.body
         if endpoint is not RESPONSES or body.get("store") is False or not self._conversations.keeps(tenant):
             return endpoint.id_prefix, endpoint.builder(chat, parsed, body), None

@@ -154,14 +154,14 @@ def _output_key(response_id: str) -> str:
 
 
 def _is_reference(item: object) -> bool:
-    """A reference may omit its type."""
+    """Whether an input item is an ``item_reference``. Clients may send one with only its ``id``."""
     if not isinstance(item, dict):
         return False
     return item.get("type") == "item_reference" or (not item.get("type") and item.keys() - {"type"} == {"id"})
 
 
 def _items_by_id(outputs: Sequence[bytes]) -> dict[str, tuple[Item, int]]:
-    """Return each item with the length of its text."""
+    """Map the id of each stored output item to the item and its number of characters."""
     return {item["id"]: (item, _text_length(item)) for output in outputs for item in json.loads(output)}
 
 
@@ -177,7 +177,7 @@ def _entries(recalled: Recalled, response: Item) -> dict[str, bytes]:
 
 
 def _with_media_as_text(value: object) -> object:
-    """A large body has them as bytes; see ``text.media``."""
+    """Convert base64 media back to strings. In a large body, ``text.media`` has left them as bytes."""
     if isinstance(value, bytes | memoryview):
         return str(value, errors="replace")
     if isinstance(value, dict):
