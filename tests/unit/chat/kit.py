@@ -4,9 +4,13 @@ import json
 
 from openai.lib.streaming.chat import ChatCompletionStreamState
 from openai.types.chat import ChatCompletionChunk
+from paceline.config.router import RouterConfig
+from paceline.router.http.responses.conversations import Conversations
+from paceline.router.http.responses.endpoint import responses_endpoint
 
 from tests.scripted_model import MARKERS, TEMPLATE, tokenizer_files
 
+RESPONSES = responses_endpoint(Conversations(RouterConfig()))
 ASK = [{"role": "user", "content": "When is high tide?"}]
 PORT = {"type": "object", "properties": {"port": {"enum": ["Cork", "Vigo"]}}, "required": ["port"]}
 TIDE = '{"name": "tide", "arguments": {"port": "Cork"}}'

@@ -5,7 +5,7 @@ import json
 import httpx
 import pytest
 from paceline.router.http.app import http_app
-from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS, RESPONSES
+from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS
 from paceline.router.http.requests import parse_chat
 from paceline.router.metrics import RouterMetrics
 from paceline.router.request_warnings import MAX_WARNINGS_PER_CODE
@@ -14,7 +14,7 @@ from paceline.telemetry.registry import MetricRegistry
 from paceline.types.errors import InvalidRequest
 
 from tests.scripted_model import Script, scripted_cluster, tokenizer_files
-from tests.unit.chat.kit import ASK, THOUGHT, chat, events, warnings_of
+from tests.unit.chat.kit import ASK, RESPONSES, THOUGHT, chat, events, warnings_of
 from tests.unit.router.scripted_router import ScriptedRouter
 
 BODIES = {

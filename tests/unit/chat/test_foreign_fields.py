@@ -4,12 +4,12 @@ import re
 from pathlib import Path
 
 import pytest
-from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS, RESPONSES
+from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS
 from paceline.router.http.foreign_fields import FOREIGN_FIELDS
 from paceline.types.errors import InvalidRequest
 
 from tests.scripted_model import Script, scripted_cluster
-from tests.unit.chat.kit import ASK, refusal, warnings_of
+from tests.unit.chat.kit import ASK, RESPONSES, refusal, warnings_of
 
 SCHEMA = {"type": "object", "required": ["a"]}
 # What llama.cpp's page sends by default, apart from its list of samplers.

@@ -1,19 +1,24 @@
 """``previous_response_id`` and ``item_reference``, and the stores behind them."""
 
 import asyncio
+from contextlib import closing
 
 import pytest
+from paceline.config.router import RouterConfig
 from paceline.router.http.responses.stores import MemoryStore
+from paceline.router.router import Router
+from paceline.router.serve.replica import Replica
 from paceline.router.tenants.auth import Caller, Keys, _digest
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
+from paceline.runtime.machine.ports import Reservation, shared_socket
 from paceline.types.response_ids import possible_request_ids
 
 from tests.http_clients import plain_http_client
 from tests.redis_servers import redis_server
 from tests.scripted_model import Script, frontend, scripted_cluster, scripted_workers
 from tests.unit.chat.kit import ASK, CALL, PORT, THOUGHT, events, warnings_of
-from tests.waiting import until
+from tests.unit.router.routes import kit as routes
+from tests.waiting import PATIENCE_S, until
 
 PATH = "/v1/responses"
 TOOLS = [{"type": "function", "name": "tide", "parameters": PORT}]
@@ -163,6 +168,66 @@ async def test_routers_share_responses_through_redis_and_answer_without_it():
             assert (
                 await one.http.post(PATH, json={"previous_response_id": first["id"]}, headers=ada)
             ).status_code == 503
+
+
+async def test_a_response_that_ends_while_its_router_drains_can_be_continued_on_another():
+    script = Script("High tide is at noon.", pause_after="High tide")
+    async with redis_server() as redis, scripted_workers(script) as workers:
+        settings = workers | {"affinity_redis": redis.url, "response_store": {"shared": True}}
+        with closing(Reservation("grpc", "127.0.0.1", 0)) as grpc, closing(Reservation("http", "127.0.0.1", 0)) as port:
+            leaving = Replica(
+                RouterConfig(**settings),
+                grpc.port,
+                port.port,
+                lambda config, texts: Router.connect(config, texts=texts),
+            )
+            await leaving.start(PATIENCE_S)
+            async with plain_http_client(f"http://{port.address}") as http:
+                running = asyncio.create_task(http.post(PATH, json={"input": ASK, "temperature": 0}))
+                await until(lambda: script.prompts)
+                stopping = asyncio.create_task(leaving.stop())
+                await asyncio.sleep(0)
+                script.proceed.set()
+                first, _ = await asyncio.gather(running, stopping)
+        async with frontend(settings) as other:
+            await respond(other, input=[AGAIN], previous_response_id=first.json()["id"])
+    assert "High tide is at noon." in script.prompts[-1]
+
+
+async def test_a_turn_that_is_refused_under_overload_can_be_sent_again():
+    script = Script("High tide is at noon.")
+    async with scripted_cluster(script, max_sessions=1, max_waiting=0) as served:
+        body = {"input": [AGAIN], "previous_response_id": (await respond(served))["id"], "temperature": 0}
+        script.pause_after = "High tide"
+        blocker = asyncio.create_task(respond(served, input="Wait."))
+        await until(lambda: "Wait." in script.prompts[-1])
+        refused = await served.http.post(PATH, json=body, headers={"x-request-id": "turn"})
+        script.proceed.set()
+        await blocker
+        retried = (await served.http.post(PATH, json=body, headers={"x-request-id": "turn"})).json()
+        assert (refused.status_code, retried["status"]) == (429, "completed")
+        await respond(served, input="Thanks.", previous_response_id=retried["id"])
+    assert script.prompts[-1].count("High tide is at noon.") == 2
+
+
+async def test_a_recalled_conversation_survives_a_fallback_and_is_charged_to_the_budget(tmp_path):
+    tenants = {"a": {"tokens_per_day": 400}}
+    async with (
+        routes.verifiers() as (big, small),
+        routes.router(tmp_path, [big, small], routes.WITH_FALLBACK, tenants) as served,
+    ):
+
+        async def turn(text, previous):
+            fields = {"model": "assistant", "input": text, "previous_response_id": previous, "max_output_tokens": 2}
+            return await respond(served, {"x-api-key": routes.key_of("a")}, **fields)
+
+        first = await turn("x" * 200, None)
+        await big.kill()
+        await until(lambda: routes.models_up(served) == {"small"})
+        second = await turn("y", first["id"])
+        assert (first["model"], second["model"]) == ("big", "small")
+        assert second["usage"]["input_tokens"] > first["usage"]["total_tokens"]
+        assert "budget" in (await turn("z", second["id"]))["error"]["message"]
 
 
 async def test_a_full_memory_takes_from_the_largest_tenant_what_it_used_least_recently():

@@ -12,13 +12,10 @@ from paceline.types.params import SpeculationMode, VerificationMode
 COMPLETION = {"prompt": "x"}
 CHAT = {"messages": [{"role": "user", "content": "x"}]}
 
-BOTH_UNSUPPORTED: list[tuple[str, Any]] = []
 COMPLETION_UNSUPPORTED: list[tuple[str, Any]] = [
-    *BOTH_UNSUPPORTED,
     ("prompt_embeds", "AA=="),
 ]
 CHAT_UNSUPPORTED: list[tuple[str, Any]] = [
-    *BOTH_UNSUPPORTED,
     ("function_call", {"name": "f"}),
     ("functions", [{"name": "f"}]),
     ("modalities", ["text", "audio"]),

@@ -7,43 +7,36 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import replace
 from functools import partial
 from importlib import metadata
 from typing import Any, TypeVar
 
 from starlette.applications import Starlette
 from starlette.middleware.cors import CORSMiddleware
-from starlette.requests import ClientDisconnect
 from starlette.requests import Request as HttpRequest
 from starlette.responses import HTMLResponse
 from starlette.types import ASGIApp
 
 from paceline.config.router import RouterConfig, UnknownFields
 from paceline.router.backend import Backend
-from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage, parse_trace_context
+from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage
 from paceline.router.http.aliases import MODEL_KEYS, ROUND_COUNTER_KEYS, with_aliases
 from paceline.router.http.body import BodyReader
-from paceline.router.http.choices import expand_choices
-from paceline.router.http.completions import CompletionBuilder
-from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS, COUNT_TOKENS, RESPONSES, Endpoint
+from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS, COUNT_TOKENS, Endpoint
+from paceline.router.http.generation import GenerationRoutes
 from paceline.router.http.openapi import DOCS_CSP, docs_html, openapi_document
 from paceline.router.http.page.serving import Page
 from paceline.router.http.requests import ParsedRequest
-from paceline.router.http.responses.builder import ResponseBuilder
-from paceline.router.http.responses.conversations import Conversations, Recalled
-from paceline.router.http.responses.request import parse_response
-from paceline.router.http.stream import FALLBACK_HEADER, ROUTE_HEADER, GenerationResponse, OutputBuilder
+from paceline.router.http.responses.conversations import Conversations
+from paceline.router.http.responses.endpoint import responses_endpoint
+from paceline.router.http.stream import FALLBACK_HEADER, ROUTE_HEADER
 from paceline.router.http.tokenizer import TokenizerEndpoints
-from paceline.router.http.unknown_fields import FieldFilter
-from paceline.router.http.warning_reporter import CountWarning, WarningReporter
+from paceline.router.http.warning_reporter import CountWarning
 from paceline.router.tenants.auth import AllowedHosts, Caller, Keys
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import HEADERS as RATE_LIMIT_HEADERS
 from paceline.router.validation import (
-    check_logprob_count,
     longest_context,
-    max_tokens_with_logprobs,
 )
 from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import BUDGET_RESET_HEADER, Json
@@ -52,15 +45,13 @@ from paceline.runtime.rpc.trust import is_token
 from paceline.runtime.threads.offload import offload
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unauthenticated, Unsupported, quoted
-from paceline.types.requests import Delivery, Model, Request
-from paceline.types.response_ids import safe_request_id
+from paceline.types.requests import Model, Request
 
 T = TypeVar("T")
 ParsedBody = tuple[dict[str, Any], ParsedRequest]
 TokenizerRoute = Callable[[TokenizerEndpoints, T], Awaitable[dict[str, Any]]]
 ReadBody = Callable[[HttpRequest, Caller], AbstractAsyncContextManager[T]]
 
-_IDEMPOTENCY_HEADERS = frozenset({"idempotency-key", "x-idempotency-key"})
 _EXPOSED_HEADERS = (
     REQUEST_ID_HEADER,
     "retry-after",
@@ -105,26 +96,35 @@ def http_app(
         neighbours: asks the trace collector and the autoscaler for their state.
         conversations: stores responses. By default it has the default settings.
     """
-    api = _Api(
+    conversations = conversations or Conversations(RouterConfig())
+    authenticate = partial(_authenticate, keys, names)
+    body_reader = BodyReader(text_pool)
+    generate = GenerationRoutes(
         backend,
-        keys,
-        names,
-        text_pool,
-        max_tokens,
+        authenticate,
+        body_reader,
+        max_tokens=max_tokens,
         unknown_fields=unknown_fields,
         count_warning=count_warning,
         keep_alive_s=keep_alive_s,
+    ).generate
+    api = _Api(
+        backend,
+        authenticate,
+        body_reader,
+        text_pool,
+        unknown_fields=unknown_fields,
         jaeger_url=jaeger_url,
-        conversations=conversations or Conversations(RouterConfig()),
+        conversations=conversations,
     )
     page = Page(names)
     app = application(
-        ("POST", "/v1/completions", partial(api.generate, COMPLETIONS)),
-        ("POST", "/v1/chat/completions", partial(api.generate, CHAT_COMPLETIONS)),
-        ("POST", "/v1/responses", partial(api.generate, RESPONSES)),
+        ("POST", "/v1/completions", partial(generate, COMPLETIONS)),
+        ("POST", "/v1/chat/completions", partial(generate, CHAT_COMPLETIONS)),
+        ("POST", "/v1/responses", partial(generate, responses_endpoint(conversations))),
         ("GET", "/v1/responses/{id}", api.stored_response),
         ("DELETE", "/v1/responses/{id}", api.delete_response),
-        ("POST", "/v1/messages", partial(api.generate, ANTHROPIC)),
+        ("POST", "/v1/messages", partial(generate, ANTHROPIC)),
         ("POST", "/v1/messages/count_tokens", api.count_tokens),
         ("POST", "/v1/embeddings", api.embeddings),
         ("GET", "/v1/models", api.models),
@@ -159,107 +159,34 @@ def http_app(
     return app
 
 
+def _authenticate(keys: Keys, names: AllowedHosts | None, request: HttpRequest) -> Caller:
+    if names is not None:
+        names.check(request.headers.get("host", ""))
+    return keys.authenticate(merge_headers(request.headers.items()))
+
+
 class _Api:
+    """The routes that generate nothing."""
+
     def __init__(
         self,
         backend: Backend,
-        keys: Keys,
-        names: AllowedHosts | None,
+        authenticate: Callable[[HttpRequest], Caller],
+        body_reader: BodyReader,
         text_pool: TextPool | None,
-        max_tokens: int | None,
         *,
         unknown_fields: UnknownFields,
-        count_warning: CountWarning | None,
-        keep_alive_s: float,
         jaeger_url: str,
         conversations: Conversations,
     ) -> None:
-        self._conversations = conversations
-        self._jaeger_url = jaeger_url.rstrip("/")
-        self._keep_alive_s = keep_alive_s
         self._backend = backend
-        self._keys = keys
-        self._names = names
-        self._max_tokens = max_tokens
-        self._body_reader = BodyReader(text_pool)
+        self._authenticate = authenticate
+        self._body_reader = body_reader
         self._text_pool = text_pool
         self._unknown_fields = unknown_fields
-        self._warning_reporter = WarningReporter(backend, count_warning)
+        self._jaeger_url = jaeger_url.rstrip("/")
+        self._conversations = conversations
         self._created = int(time.time())
-
-    async def generate(self, endpoint: Endpoint, request: HttpRequest) -> ASGIApp:
-        headers = merge_headers(request.headers.items())
-        try:
-            caller = self._authenticate(request)  # first, so that unauthenticated bodies are never read
-        except PacelineError as error:
-            return endpoint.error_response(error, {})
-        header_id = safe_request_id(request.headers.get(REQUEST_ID_HEADER, "").strip())  # the first of several
-        request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
-        trace = parse_trace_context(headers)
-        baggage = parse_baggage(headers)
-        try:
-            meter = await Meter.admit(caller)
-            recalled, requested = await self._read_generation(endpoint, request, caller)
-            parsed = self._limit_logprobs(requested)
-        except ClientDisconnect:
-            raise
-        except Exception as error:  # noqa: BLE001 - like the application's handler, but with these headers
-            if isinstance(error, InvalidRequest):
-                rejected = Request(request_id=request_id, tenant=caller.tenant, trace=trace, baggage=baggage)
-                self._backend.record_rejection(rejected, error)
-            ids = dict.fromkeys(endpoint.request_id_headers, request_id)
-            return endpoint.error_response(error, ids | caller.rate.headers())
-        for name in _IDEMPOTENCY_HEADERS & headers.keys():
-            parsed.warnings.add("ignored_option", name, "A repeated request is answered and charged again.")
-        chosen_id = header_id or parsed.request_id
-        id_prefix, builder, store = await self._output(endpoint, caller.tenant, chosen_id, recalled, parsed)
-        base = replace(
-            parsed.to_request(),
-            request_id=chosen_id or request_id,
-            tenant=caller.tenant,
-            quota=caller.quota,
-            admin=caller.admin,
-            trace=trace,
-            baggage=baggage,
-            response_id_prefix=id_prefix,
-            delivery=Delivery(is_stream=parsed.stream, by_round=parsed.has_round_events),
-        )
-        return GenerationResponse(
-            self._backend,
-            expand_choices(base, parsed),
-            builder,
-            parsed,
-            meter,
-            endpoint.error_response,
-            endpoint.request_id_headers,
-            echoes_request=endpoint is RESPONSES or parsed.echo or parsed.return_token_ids,
-            keep_alive_s=self._keep_alive_s,
-            on_start=partial(self._warning_reporter.report, endpoint.name, parsed),
-            store=store,
-        )
-
-    async def _read_generation(
-        self, endpoint: Endpoint, request: HttpRequest, caller: Caller
-    ) -> tuple[Recalled, ParsedRequest]:
-        if endpoint is not RESPONSES:
-            async with self._read_request(endpoint, request, caller) as (body, parsed):
-                return Recalled(body), parsed
-        async with self._read_object(request, caller, has_media=True) as body:
-            recalled = await self._conversations.recall(caller.tenant, body)
-            parse = partial(parse_response, recalled.body, FieldFilter(self._unknown_fields), recalled.history)
-            return recalled, await offload(caller.tenant, parse)
-
-    async def _output(
-        self, endpoint: Endpoint, tenant: str, chosen_id: str, recalled: Recalled, parsed: ParsedRequest
-    ) -> tuple[str, OutputBuilder, Callable[[], Awaitable[None]] | None]:
-        """Return the response's id prefix, its output builder, and a callback that stores it, or None."""
-        chat, body = CompletionBuilder(parsed, self._backend.token_reader), recalled.body
-        if endpoint is not RESPONSES or body.get("store") is False or not self._conversations.keeps(tenant):
-            return endpoint.id_prefix, endpoint.builder(chat, parsed, body), None
-        id_prefix = await self._conversations.id_prefix(tenant, chosen_id) if chosen_id else endpoint.id_prefix
-        keep = partial(self._conversations.keep, tenant, recalled, warnings=parsed.warnings)
-        builder = ResponseBuilder(chat, parsed, body, id_prefix, keep)
-        return id_prefix, builder, builder.store
 
     async def stored_response(self, request: HttpRequest) -> ASGIApp:
         tenant = self._authenticate(request).tenant
@@ -320,21 +247,6 @@ class _Api:
             lambda body: (body, endpoint.parse(body, self._unknown_fields)),
             has_media=endpoint.has_media,
         )
-
-    def _limit_logprobs(self, parsed: ParsedRequest) -> ParsedRequest:
-        """Bound the log probabilities of a non-streaming response, which are serialised in one piece.
-
-        An unset ``max_tokens`` is lowered to fit the bound. An explicit one that exceeds it raises InvalidRequest.
-        """
-        sampling = parsed.sampling
-        if parsed.stream or sampling.logprobs is None:
-            return parsed
-        max_tokens = self._max_tokens or longest_context(self._backend.models())
-        if sampling.max_tokens is None:
-            max_tokens = min(max_tokens, max_tokens_with_logprobs(parsed.num_choices, sampling.logprobs))
-            return replace(parsed, sampling=replace(sampling, max_tokens=max_tokens))
-        check_logprob_count("logprobs", parsed.num_choices * min(sampling.max_tokens, max_tokens), sampling.logprobs)
-        return parsed
 
     async def embeddings(self, request: HttpRequest) -> ASGIApp:
         self._authenticate(request)
@@ -409,11 +321,6 @@ class _Api:
         if not is_token(bearer(request), metrics_token) and not self._authenticate(request).admin:
             raise Unauthenticated("metrics require an API key with `admin: true`")
         return Metrics(pages[request.url.path]())
-
-    def _authenticate(self, request: HttpRequest) -> Caller:
-        if self._names is not None:
-            self._names.check(request.headers.get("host", ""))
-        return self._keys.authenticate(merge_headers(request.headers.items()))
 
     def _models(self, caller: Caller) -> Sequence[Model]:
         return self._backend.models(caller.tenant, caller.quota)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from paceline.config.router import UnknownFields
 from paceline.router.headers import REQUEST_ID_HEADER
@@ -12,14 +14,28 @@ from paceline.router.http.anthropic import request as anthropic
 from paceline.router.http.anthropic.builder import MessageBuilder, anthropic_error_response
 from paceline.router.http.completions import CompletionBuilder
 from paceline.router.http.requests import ParsedRequest, parse_chat, parse_completion
-from paceline.router.http.responses import request as responses
-from paceline.router.http.responses.builder import ResponseBuilder
 from paceline.router.http.stream import ErrorResponse, OutputBuilder
 from paceline.router.http.unknown_fields import FieldFilter
 from paceline.runtime.http.errors import error_response
-from paceline.types.response_ids import CHAT_PREFIX, COMPLETION_PREFIX, MESSAGE_PREFIX, RESPONSE_PREFIX
+from paceline.types.response_ids import CHAT_PREFIX, COMPLETION_PREFIX, MESSAGE_PREFIX
 
+T = TypeVar("T")
 MakeBuilder = Callable[[CompletionBuilder, ParsedRequest, Mapping[str, Any]], OutputBuilder]  # takes the body last
+
+
+class ReadBody(Protocol):
+    """``BodyReader.read`` for one request."""
+
+    def __call__(self, parse: Callable[[dict[str, Any]], T], /) -> AbstractAsyncContextManager[T]: ...
+
+
+class Output(NamedTuple):
+    id_prefix: str
+    builder: OutputBuilder
+    store: Callable[[], Awaitable[None]] | None = None  # see ``GenerationResponse``
+
+
+MakeOutput = Callable[[CompletionBuilder, ParsedRequest, str], Awaitable[Output]]  # takes the client's request id last
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,14 +48,28 @@ class Endpoint:
     request_id_headers: tuple[str, ...] = (REQUEST_ID_HEADER,)
     has_media: bool = True
     changes_often: bool = False  # its vendor's agent adds fields with most releases
+    echoes_request: bool = False  # its responses repeat fields of the body
 
     def parse(self, body: Mapping[str, Any], unknown_fields: UnknownFields) -> ParsedRequest:
-        return self.parser(body, FieldFilter(unknown_fields, expects_new=self.changes_often))
+        return self.parser(body, self._field_filter(unknown_fields))
+
+    async def read(
+        self, read_body: ReadBody, tenant: str, unknown_fields: UnknownFields
+    ) -> tuple[ParsedRequest, MakeOutput]:
+        async with read_body(lambda body: (body, self.parse(body, unknown_fields))) as (body, parsed):
+            return parsed, partial(self._output, body)
+
+    async def _output(
+        self, body: Mapping[str, Any], chat: CompletionBuilder, parsed: ParsedRequest, _chosen_id: str
+    ) -> Output:
+        return Output(self.id_prefix, self.builder(chat, parsed, body))
+
+    def _field_filter(self, unknown_fields: UnknownFields) -> FieldFilter:
+        return FieldFilter(unknown_fields, expects_new=self.changes_often)
 
 
 COMPLETIONS = Endpoint("completions", COMPLETION_PREFIX, parse_completion, has_media=False)
 CHAT_COMPLETIONS = Endpoint("chat", CHAT_PREFIX, parse_chat)
-RESPONSES = Endpoint("responses", RESPONSE_PREFIX, responses.parse_response, ResponseBuilder, changes_often=True)
 ANTHROPIC = Endpoint(
     "messages",
     MESSAGE_PREFIX,

@@ -60,23 +60,28 @@ _NO_PENALTIES = {"repetition_penalty": 1, "presence_penalty": 0, "frequency_pena
 _WHOLE_CONTEXT = -1
 
 
+class Origins(dict[str, str]):
+    """The client's path of each field, by our name for it."""
+
+    def client_field(self, path: str) -> str:
+        name, dot, rest = path.partition(".")
+        return self.get(name, name) + dot + rest
+
+
 @dataclass(slots=True)
 class OwnBody:
     """A body with our names for its fields. Any that have none are left for ``FieldFilter``."""
 
     values: dict[str, Any] = field(default_factory=dict)
-    _origins: dict[str, str] = field(default_factory=dict)
-
-    def client_field(self, path: str) -> str:
-        name, dot, rest = path.partition(".")
-        return self._origins.get(name, name) + dot + rest
+    origins: Origins = field(default_factory=Origins)
 
     def set(self, name: str, value: object, origin: str) -> None:
         if self.values.get(name) is None:
             self.values[name] = value
-            self._origins[name] = origin
+            self.origins[name] = origin
         elif value is not None and value != self.values[name]:
-            raise InvalidRequest(origin, expected=f"a value that agrees with {self.client_field(name)}", got=value)
+            expected = f"a value that agrees with {self.origins.client_field(name)}"
+            raise InvalidRequest(origin, expected=expected, got=value)
 
 
 def translate_foreign(body: Mapping[str, Any], own_names: Set[str], *, ignores_unknown: bool) -> OwnBody:

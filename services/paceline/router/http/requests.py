@@ -260,11 +260,12 @@ def _parse_translated(
     field_filter: FieldFilter,
 ) -> ParsedRequest:
     own = translate_foreign(body, names, ignores_unknown=field_filter.policy == "warn")
+    origins = own.origins  # the request outlives the body
     try:
         parsed = parse(field_filter.known(own.values, names), field_filter)
     except InvalidRequest as error:
-        raise error.renamed(own.client_field(error.field)) from None
-    return replace(parsed, client_field=lambda field: own.client_field(parsed.client_field(field)))
+        raise error.renamed(origins.client_field(error.field)) from None
+    return replace(parsed, client_field=lambda field: origins.client_field(parsed.client_field(field)))
 
 
 def _parse_completion(body: Mapping[str, Any], field_filter: FieldFilter) -> ParsedRequest:

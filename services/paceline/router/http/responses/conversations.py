@@ -145,6 +145,12 @@ class Conversations:
         return f"{quoted(missing_id)} was not found: {cause}"
 
 
+def has_references(body: Mapping[str, Any]) -> bool:
+    """Whether the body needs ``Conversations.recall`` before it can be parsed."""
+    items = body.get("input")
+    return body.get("previous_response_id") is not None or (isinstance(items, list) and any(map(_is_reference, items)))
+
+
 def _keys(response_id: str) -> tuple[str, str]:
     return f"rest/{response_id}", _output_key(response_id)
 

@@ -1,0 +1,128 @@
+"""Turns an HTTP request to any generation endpoint into the router's requests and a response."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from starlette.requests import ClientDisconnect
+from starlette.requests import Request as HttpRequest
+from starlette.types import ASGIApp
+
+from paceline.config.router import UnknownFields
+from paceline.router.backend import Backend
+from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage, parse_trace_context
+from paceline.router.http.body import BodyReader
+from paceline.router.http.choices import expand_choices
+from paceline.router.http.completions import CompletionBuilder
+from paceline.router.http.endpoints import Endpoint
+from paceline.router.http.requests import ParsedRequest
+from paceline.router.http.stream import GenerationResponse
+from paceline.router.http.warning_reporter import CountWarning, WarningReporter
+from paceline.router.tenants.auth import Caller
+from paceline.router.tenants.meter import Meter
+from paceline.router.validation import (
+    check_logprob_count,
+    longest_context,
+    max_tokens_with_logprobs,
+)
+from paceline.types.errors import InvalidRequest, PacelineError
+from paceline.types.requests import Delivery, Request
+from paceline.types.response_ids import safe_request_id
+
+_IDEMPOTENCY_HEADERS = frozenset({"idempotency-key", "x-idempotency-key"})
+
+
+class GenerationRoutes:
+    """The arguments are as in ``http_app``."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        authenticate: Callable[[HttpRequest], Caller],
+        body_reader: BodyReader,
+        *,
+        max_tokens: int | None,
+        unknown_fields: UnknownFields,
+        count_warning: CountWarning | None,
+        keep_alive_s: float,
+    ) -> None:
+        self._backend = backend
+        self._authenticate = authenticate
+        self._body_reader = body_reader
+        self._max_tokens = max_tokens
+        self._unknown_fields = unknown_fields
+        self._warning_reporter = WarningReporter(backend, count_warning)
+        self._keep_alive_s = keep_alive_s
+
+    async def generate(self, endpoint: Endpoint, request: HttpRequest) -> ASGIApp:
+        headers = merge_headers(request.headers.items())
+        try:
+            caller = self._authenticate(request)  # first, so that unauthenticated bodies are never read
+        except PacelineError as error:
+            return endpoint.error_response(error, {})
+        header_id = safe_request_id(request.headers.get(REQUEST_ID_HEADER, "").strip())  # the first of several
+        request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
+        trace = parse_trace_context(headers)
+        baggage = parse_baggage(headers)
+        try:
+            meter = await Meter.admit(caller)
+            max_token_ids = longest_context(self._backend.models())
+            read_body = partial(
+                self._body_reader.read, request, caller.tenant, max_token_ids, has_media=endpoint.has_media
+            )
+            requested, make_output = await endpoint.read(read_body, caller.tenant, self._unknown_fields)
+            parsed = self._limit_logprobs(requested)
+        except ClientDisconnect:
+            raise
+        except Exception as error:  # noqa: BLE001 - like the application's handler, but with these headers
+            if isinstance(error, InvalidRequest):
+                rejected = Request(request_id=request_id, tenant=caller.tenant, trace=trace, baggage=baggage)
+                self._backend.record_rejection(rejected, error)
+            ids = dict.fromkeys(endpoint.request_id_headers, request_id)
+            return endpoint.error_response(error, ids | caller.rate.headers())
+        for name in _IDEMPOTENCY_HEADERS & headers.keys():
+            parsed.warnings.add("ignored_option", name, "A repeated request is answered and charged again.")
+        chosen_id = header_id or parsed.request_id
+        output = await make_output(CompletionBuilder(parsed, self._backend.token_reader), parsed, chosen_id)
+        base = replace(
+            parsed.to_request(),
+            request_id=chosen_id or request_id,
+            tenant=caller.tenant,
+            quota=caller.quota,
+            admin=caller.admin,
+            trace=trace,
+            baggage=baggage,
+            response_id_prefix=output.id_prefix,
+            delivery=Delivery(is_stream=parsed.stream, by_round=parsed.has_round_events),
+        )
+        return GenerationResponse(
+            self._backend,
+            expand_choices(base, parsed),
+            output.builder,
+            parsed,
+            meter,
+            endpoint.error_response,
+            endpoint.request_id_headers,
+            echoes_request=endpoint.echoes_request or parsed.echo or parsed.return_token_ids,
+            keep_alive_s=self._keep_alive_s,
+            on_start=partial(self._warning_reporter.report, endpoint.name, parsed),
+            store=output.store,
+        )
+
+    def _limit_logprobs(self, parsed: ParsedRequest) -> ParsedRequest:
+        """Bound the log probabilities of a non-streaming response, which are serialised in one piece.
+
+        An unset ``max_tokens`` is lowered to fit the bound. An explicit one that exceeds it raises InvalidRequest.
+        """
+        sampling = parsed.sampling
+        if parsed.stream or sampling.logprobs is None:
+            return parsed
+        max_tokens = self._max_tokens or longest_context(self._backend.models())
+        if sampling.max_tokens is None:
+            max_tokens = min(max_tokens, max_tokens_with_logprobs(parsed.num_choices, sampling.logprobs))
+            return replace(parsed, sampling=replace(sampling, max_tokens=max_tokens))
+        check_logprob_count("logprobs", parsed.num_choices * min(sampling.max_tokens, max_tokens), sampling.logprobs)
+        return parsed

@@ -1,0 +1,60 @@
+"""The endpoint of the Responses API, which also recalls and stores conversations."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from paceline.config.router import UnknownFields
+from paceline.router.http.completions import CompletionBuilder
+from paceline.router.http.endpoints import Endpoint, MakeOutput, Output, ReadBody
+from paceline.router.http.requests import ParsedRequest
+from paceline.router.http.responses.builder import ResponseBuilder
+from paceline.router.http.responses.conversations import Conversations, Recalled, has_references
+from paceline.router.http.responses.request import parse_response
+from paceline.runtime.threads.offload import offload
+from paceline.types.response_ids import RESPONSE_PREFIX
+
+
+@dataclass(frozen=True, kw_only=True)
+class _ResponsesEndpoint(Endpoint):
+    conversations: Conversations
+
+    async def read(
+        self, read_body: ReadBody, tenant: str, unknown_fields: UnknownFields
+    ) -> tuple[ParsedRequest, MakeOutput]:
+        def parse_if_complete(body: Mapping[str, Any]) -> tuple[Mapping[str, Any], ParsedRequest | None]:
+            return body, None if has_references(body) else self.parse(body, unknown_fields)
+
+        async with read_body(parse_if_complete) as (body, complete):
+            if complete is None:
+                recalled = await self.conversations.recall(tenant, body)
+                parse = partial(parse_response, recalled.body, self._field_filter(unknown_fields), recalled.history)
+                parsed = await offload(tenant, parse)
+            else:
+                recalled, parsed = Recalled(body), complete
+        if recalled.body.get("store") is False or not self.conversations.keeps(tenant):
+            return parsed, partial(self._output, recalled.body)
+        return parsed, partial(self._stored_output, tenant, recalled)
+
+    async def _stored_output(
+        self, tenant: str, recalled: Recalled, chat: CompletionBuilder, parsed: ParsedRequest, chosen_id: str
+    ) -> Output:
+        id_prefix = await self.conversations.id_prefix(tenant, chosen_id) if chosen_id else self.id_prefix
+        keep = partial(self.conversations.keep, tenant, recalled, warnings=parsed.warnings)
+        builder = ResponseBuilder(chat, parsed, recalled.body, id_prefix, keep)
+        return Output(id_prefix, builder, builder.store)
+
+
+def responses_endpoint(conversations: Conversations) -> Endpoint:
+    return _ResponsesEndpoint(
+        "responses",
+        RESPONSE_PREFIX,
+        parse_response,
+        ResponseBuilder,
+        changes_often=True,
+        echoes_request=True,
+        conversations=conversations,
+    )
