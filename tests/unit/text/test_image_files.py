@@ -86,10 +86,10 @@ def test_other_formats_are_refused():
 
 
 def test_base64_may_be_wrapped_unpadded_or_url_safe():
-    file = file_of(halves()) + b"\xff\xfe\xfd\xfc"
+    file = file_of(Image.new("L", (1016, 1016))) + b"\xff\xfe\xfd\xfc"  # the alphabets differ within this size
     for text in (base64.encodebytes(file), base64.urlsafe_b64encode(file).rstrip(b"=")):
         check_file(text, is_base64=True)
-        assert decode_image(text, 1 << 20, is_base64=True)[1] == (64, 32)
+        assert decode_image(text, 1 << 20, is_base64=True)[1] == (1016, 1016)
 
 
 def huge_files():

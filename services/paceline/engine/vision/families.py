@@ -25,9 +25,7 @@ Inputs = Mapping[str, Any]  # a processor's NumPy arrays
 
 class ImageLayout(NamedTuple):
     text: str  # replaces the placeholder
-    grid: tuple[int, int] | None = (
-        None  # rows and columns of its embeddings, if they have rotary positions of their own
-    )
+    grid: tuple[int, int] | None = None  # rows and columns of its embeddings, if they have their own rotary positions
 
 
 class Family(ABC):

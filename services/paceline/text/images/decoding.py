@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import binascii
 import io
 import math
@@ -11,7 +10,7 @@ from contextlib import suppress
 
 from PIL import Image, ImageOps, UnidentifiedImageError
 
-from paceline.text.images.headers import require_few_pixels
+from paceline.text.images.headers import from_base64, require_few_pixels
 from paceline.types.errors import InvalidRequest, reason_of
 from paceline.types.images import Pixels
 
@@ -24,7 +23,7 @@ _RESEND = "send a whole PNG, JPEG, WebP or GIF file"
 def decode_image(data: bytes, max_pixels: int, *, is_base64: bool) -> tuple[Pixels, tuple[int, int]]:
     """Return its first frame within ``max_pixels``, and its upright size before that. Raises InvalidRequest."""
     try:
-        content = base64.b64decode(data + b"==", altchars=b"-_") if is_base64 else data
+        content = from_base64(data) if is_base64 else data
     except binascii.Error as error:
         raise InvalidRequest("image", problem="Could not process image: it is not base64", hint=_RESEND) from error
     try:

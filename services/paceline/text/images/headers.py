@@ -12,6 +12,7 @@ from paceline.types.images import MAX_FILE_BYTES, MAX_FILE_PIXELS
 HEAD_BYTES = 48 << 10  # the decoder checks a size that comes later
 _MAX_JPEG_SEGMENTS = 64
 _JPEG_FRAMES = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC}
+_FROM_URL_SAFE = bytes.maketrans(b"-_", b"+/")
 _SCALE_DOWN = "scale the image down"
 
 
@@ -23,7 +24,12 @@ def check_file(data: bytes | memoryview, *, is_base64: bool) -> None:
         raise InvalidRequest("image", expected=expected, got=Described(f"{num_bytes} bytes"), hint=_SCALE_DOWN)
     head = bytes(data[:HEAD_BYTES])
     with suppress(binascii.Error, struct.error):  # the decoder says what is wrong with it
-        require_few_pixels(*_declared_size(binascii.a2b_base64(head + b"==") if is_base64 else head))
+        require_few_pixels(*_declared_size(from_base64(head) if is_base64 else head))
+
+
+def from_base64(data: bytes) -> bytes:
+    """Take either alphabet, with or without padding. Raises binascii.Error."""
+    return binascii.a2b_base64(data.translate(_FROM_URL_SAFE) + b"==")
 
 
 def require_few_pixels(width: int, height: int) -> None:
