@@ -59,7 +59,7 @@ K = 4
 FULL = Sizes(output_tokens=96, min_requests=10, large_duration_s=600)
 QUICK = Sizes(output_tokens=48, min_requests=5, large_duration_s=200)
 PROFILE_PROMPTS = 30
-SETTINGS = (NO_PREFIX_CACHING, LONG_DRAFT_DEADLINE, "router.cohorts=1")
+SETTINGS = (NO_PREFIX_CACHING, LONG_DRAFT_DEADLINE)
 SLEEPING = ClusterSpec(
     model="fake:step_ms=30,row_ms=0.3,eos=0,order=8",
     draft_model="fake:quality=0.9,step_ms=2,eos=0,order=8",

@@ -181,7 +181,7 @@ async def measure(overload_s: float, time_scale: float) -> bool:
     spec = ClusterSpec(drafts=0, model=f"fake:row_ms={ROW_MS * time_scale:g},eos=0", drafter_checkpoint="none")
     warm_up_s = WARM_UP_S * time_scale
     short_phase_s = overload_s / 6
-    async with cluster(spec, max_sessions=MAX_SESSIONS, max_waiting=MAX_WAITING, cohorts=1) as router:
+    async with cluster(spec, max_sessions=MAX_SESSIONS, max_waiting=MAX_WAITING) as router:
 
         async def measure_capacity() -> float:
             by_tenant = StatsByTenant(TenantStats)

@@ -32,7 +32,7 @@ class RoundLoop:
         self._num_rounds = 0  # summed over sessions
         self._num_sessions = num_sessions
         workers = Workers(draft_deadline_s=1.0, breaker_max_s=1.0)
-        self._core = Rounds(RoundPolicy(cohorts=1), workers, observers=observers, traced=False)
+        self._core = Rounds(RoundPolicy(), workers, observers=observers, traced=False)
         target = VerifierInfo("v", "m", "f", "c", vocab_size=1000, context_length=1 << 20, tokenizer_fingerprint="")
         self._core.verifier_up(_VERIFIER_ADDRESS, target, "r.1", 0.0)
         self._core.draft_worker_up(_DRAFT_ADDRESS, DraftInfo("d", (DrafterInfo("ngram"),), "ngram"), "r.2", 0.0)

@@ -98,7 +98,7 @@ def serving_time_s(
     recorded: ranks.Recording,
     seed: int,
     *,
-    cohorts: int = 0,
+    cohorts: int = 1,
     drafter: type[ModelDrafter] = ModelDrafter,
 ) -> float:
     machine = scenario.machine

@@ -33,17 +33,13 @@ def _can_branch(scenario: Scenario) -> bool:
     return not scenario.machine.shares_device and scenario.machine.draft is not None
 
 
-_ONE_COHORT = partial(serving_time_s, cohorts=1)
 _TWO_COHORTS = partial(serving_time_s, cohorts=2)
 _CHAINS = partial(serving_time_s, drafter=ChainDrafter)
 
 COMPARISONS = {
-    "two cohorts, against one": Comparison(Policy.CHOSEN, _TWO_COHORTS, _ONE_COHORT, _can_split),
+    "two cohorts, against one": Comparison(Policy.CHOSEN, _TWO_COHORTS, serving_time_s, _can_split),
     # Cohorts matter only while rounds wait, as they must in rejection mode and with a fixed K.
-    "two cohorts, against one, always waiting": Comparison(Policy.WAITING, _TWO_COHORTS, _ONE_COHORT, _can_split),
-    "the router's number of cohorts, against one, always waiting": Comparison(
-        Policy.WAITING, serving_time_s, _ONE_COHORT, _can_split
-    ),
+    "two cohorts, against one, always waiting": Comparison(Policy.WAITING, _TWO_COHORTS, serving_time_s, _can_split),
     "trees, against chains": Comparison(Policy.CHOSEN, serving_time_s, _CHAINS, _can_branch),
 }
 

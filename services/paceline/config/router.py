@@ -205,9 +205,9 @@ class RouterConfig(ServiceConfig):
     """While a router serves over 500 rounds per second, it gathers a stream's tokens for up to this long and sends them
     in one write, which saves CPU time. A first token and an ending are never held. With 0, every round has
     its own chunk."""
-    cohorts: int = Field(0, ge=0, le=2)
-    """Groups of sessions verified in turn: 1 alternates drafting and verification, 2 overlaps them, and 0 chooses from
-    measured step times."""
+    cohorts: int = Field(1, ge=0, le=2)
+    """Groups of sessions verified in turn. 2 overlaps drafting with verification, which can pay when many requests wait
+    for a draft worker's own GPU, as in rejection mode or with a fixed K. 0 means 1."""
     affinity: bool = True
     """Route a session to the verifier that recently computed its prompt prefix, unless that verifier's extra load
     outweighs the saving."""

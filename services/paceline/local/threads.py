@@ -74,9 +74,8 @@ class CpuAllocation:
         threads = sum(self._threads_per_pool())
         if self.num_vllm_processes or {self.target.device, drafter.device} != {"cpu"} or threads <= self.budget.cores:
             return {}
-        if threads <= self.budget.logical_cpus:  # the router knows neither hyperthreads nor quotas, and would see room
-            return {"cohorts": 1, "draft_ahead": "never"}
-        return {"cohorts": 1}
+        # The router knows neither hyperthreads nor quotas, and would see room.
+        return {"draft_ahead": "never"} if threads <= self.budget.logical_cpus else {}
 
     def _threads_per_pool(self) -> list[int]:
         return [count * self._threads(service) for service, count in self.pool_sizes.items()]

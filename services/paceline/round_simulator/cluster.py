@@ -42,7 +42,7 @@ class VirtualCluster(VirtualRouter):
         draft_clock: the clock that the drafter advances by the duration of its steps.
         on_event: receives each session's events. It may submit further requests.
         shares_device: whether the draft worker computes on the first verifier's cores or GPU.
-        cohorts: the router's setting. A shared device always has one.
+        cohorts: the router's setting.
         more_verifiers: of the same model, with a device each.
     """
 
@@ -57,7 +57,7 @@ class VirtualCluster(VirtualRouter):
         shares_device: bool,
         draft_ahead: AheadMode = "never",
         modes: tuple[Mode, ...] = tuple(Mode),
-        cohorts: int = 0,
+        cohorts: int = 1,
         services: ServiceTimes = FREE_SERVICES,
         more_verifiers: Sequence[SimulatedVerifier] = (),
     ) -> None:
@@ -66,7 +66,7 @@ class VirtualCluster(VirtualRouter):
             heartbeat_timeout_s=_NEVER_S,
             default_draft_tokens=RouterConfig.model_fields["default_draft_tokens"].default,
             max_lookup_tokens=RouterConfig.model_fields["max_lookup_tokens"].default,
-            cohorts=1 if shares_device else cohorts,
+            cohorts=cohorts,
             draft_ahead=draft_ahead,
             modes=modes,
         )

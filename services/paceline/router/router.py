@@ -87,7 +87,7 @@ def _round_policy(config: RouterConfig) -> RoundPolicy:
         default_draft_tokens=config.default_draft_tokens,
         max_lookup_tokens=config.max_lookup_tokens,
         credit=config.credit,
-        cohorts=config.cohorts,
+        cohorts=config.cohorts or 1,
         affinity=config.affinity,
         affinity_prefixes=config.affinity_prefixes,
         draft_ahead=config.draft_ahead,

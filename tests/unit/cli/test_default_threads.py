@@ -41,10 +41,10 @@ def test_a_cluster_fits_its_threads_to_the_models(models, options, expected):
     assert on_64_cores(models, **options).cpu_allocation() == f"64 of 128 CPUs, shared: {expected}"
 
 
-@pytest.mark.parametrize(("model", "expected"), [("large", (1, "never")), ("demo", (0, "auto"))])
+@pytest.mark.parametrize(("model", "expected"), [("large", "never"), ("demo", "auto")])
 def test_steps_overlap_only_on_spare_physical_cores(models, model, expected):
     router = on_64_cores(models, model=model).of("router", {})
-    assert (router.cohorts, router.draft_ahead) == expected
+    assert router.draft_ahead == expected
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,6 @@
 import pytest
 from paceline.drafters.selection import draft_weights
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.runtime.machine.cores import usable_cores
 
 
 def configurations(*settings):
@@ -22,13 +21,3 @@ def configurations(*settings):
 )
 def test_the_weight_format(settings, expected):
     assert draft_weights(configurations(*settings).draft) == expected
-
-
-def test_pools_alternate_only_where_they_share_cores():
-    def cohorts(*settings):
-        return configurations(*settings).of("router", {}).cohorts
-
-    assert cohorts() == 1
-    assert cohorts("router.cohorts=2") == 2
-    assert cohorts("verifier.engine.device=cuda") == 0
-    assert cohorts("verifier.engine.threads=1", "draft.engine.threads=1") == (usable_cores() < 2)

@@ -18,7 +18,7 @@ class RoundPolicy:
     retry_max_s: float = 2.0
     default_draft_tokens: int = 8
     credit: int = 128  # rounds that a verifier may run ahead of the router; 1 makes it wait for every task
-    cohorts: int = 0  # 1 or 2 per verifier; 0 chooses from measured times
+    cohorts: int = 1  # or 2, per verifier
     affinity: bool = True  # prefer verifiers that probably have the prompt's prefix cached
     affinity_prefixes: int = AFFINITY_PREFIXES
     draft_ahead: AheadMode = "auto"

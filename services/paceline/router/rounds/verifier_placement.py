@@ -68,7 +68,7 @@ class VerifierPlacement:
         self._state.workers.verifier_up(address, info, router_id, now)
         self._state.cohorts[address] = Cohorts(
             draft_deadline_s=self._state.policy.draft_deadline_s,
-            fixed_count=self._state.policy.cohorts,
+            num_cohorts=self._state.policy.cohorts,
             curve=CostCurve(info.cost_curve),
             credit=min(self._state.policy.credit, info.max_credit),
         )

@@ -7,7 +7,7 @@ A verifier's sessions are spread over all draft workers, so the pool acts as one
 The token budget is assigned as by a native verifier: decode tokens, drafts, then prefills. K is chosen per step.
 While the pool has time to draft ahead, no batch waits, and the rounds that miss in their tree decode one token.
 
-Not modelled: two cohorts and prefill during draft waits (both make a real cluster faster), short prefills
+Not modelled: prefill during draft waits (which makes a real cluster faster), two cohorts, short prefills
 overtaking long ones, prefill pacing, and preemption.
 The sessions of a removed verifier move without recomputation, as they would with a shared cache tier.
 """

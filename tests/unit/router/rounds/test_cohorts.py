@@ -1,4 +1,4 @@
-"""Batch dispatch times and the choice of the number of cohorts."""
+"""Batch dispatch times, with one cohort and with two."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ FLAT = ((1, 0.025), (64, 0.025))
 LINEAR = ((1, 0.002), (100, 0.2))
 
 
-def cohorts(fixed_count: int = 1, curve: tuple[tuple[int, float], ...] = FLAT) -> Cohorts:
-    return Cohorts(draft_deadline_s=DEADLINE, fixed_count=fixed_count, curve=CostCurve(curve))
+def cohorts(num_cohorts: int = 1, curve: tuple[tuple[int, float], ...] = FLAT) -> Cohorts:
+    return Cohorts(draft_deadline_s=DEADLINE, num_cohorts=num_cohorts, curve=CostCurve(curve))
 
 
 def join(group: Cohorts, names: str, now: float = 0.0, deadline: float | None = None) -> None:
@@ -84,77 +84,19 @@ def test_a_removed_session_is_not_waited_for() -> None:
 
 
 def test_new_sessions_join_the_emptier_of_two_cohorts() -> None:
-    group = cohorts(fixed_count=2)
+    group = cohorts(num_cohorts=2)
     join(group, "abcd")
     assert group.sizes == (2, 2)
-
-
-def test_one_cohort_becomes_two_at_the_members_next_rounds() -> None:
-    group = cohorts(fixed_count=1)
-    join(group, "abcd")
-    group.pop_due_batches(0.0)
-    group.num_cohorts = 2
-    join(group, "abcd", 0.1)
-    assert group.sizes == (2, 2)
-    group.num_cohorts = 1
-    join(group, "abcd", 0.2)
-    assert group.sizes == (4, 0)
 
 
 def test_two_cohorts_are_staggered() -> None:
-    group = cohorts(fixed_count=2)
+    group = cohorts(num_cohorts=2)
     join(group, "abcd")
     first = group.pop_due_batches(0.0)
     assert len(first) == 1
     assert group.pop_due_batches(0.005) == []
     later = group.pop_due_batches(0.025 / 2)
     assert sorted(name for batch in first + later for name in batch) == list("abcd")
-
-
-def drive(group: Cohorts, draft_s: float, rounds: int = 60) -> None:
-    """Run rounds of 16 sessions with the given draft times and cost curve."""
-    now = 0.0
-    names = [f"s{index}" for index in range(16)]
-    for _ in range(rounds):
-        join(group, names, now)  # type: ignore[arg-type]
-        for _ in range(2):
-            now += 0.03
-            for batch in group.pop_due_batches(now):
-                group.draft_s.add(draft_s)
-                rows = 5 * len(batch)
-                group.observe_step(len(batch), rows, group.curve.seconds(rows))
-        now += 0.2
-
-
-@pytest.mark.parametrize(
-    ("curve", "draft_s", "expected"),
-    [
-        (FLAT, 0.004, 1),  # 25 ms + 4 ms: 29 ms in lockstep, 50 ms in two
-        (FLAT, 0.0, 1),  # n-gram drafts are nearly free
-        (LINEAR, 0.0, 1),
-        (LINEAR, 0.08, 2),  # 0.24 s in lockstep, 0.16 s in two
-    ],
-)
-def test_the_number_of_cohorts_follows_measured_times(
-    curve: tuple[tuple[int, float], ...], draft_s: float, expected: int
-) -> None:
-    group = cohorts(fixed_count=0, curve=curve)
-    drive(group, draft_s)
-    assert group.num_cohorts == expected, group.cycle_times_s()
-
-
-def test_a_gain_below_the_hysteresis_changes_nothing() -> None:
-    group = cohorts(fixed_count=0, curve=((1, 0.05), (100, 0.06)))
-    drive(group, 0.06)
-    one, two = group.cycle_times_s()
-    assert one * 0.9 <= two < one * 1.1
-    assert group.num_cohorts == 1
-
-
-def test_a_pinned_number_stays() -> None:
-    group = cohorts(fixed_count=1, curve=LINEAR)
-    drive(group, 0.08)
-    assert group.num_cohorts == 1
 
 
 def test_the_curve_is_scaled_by_observed_step_times() -> None:
@@ -195,7 +137,7 @@ def test_an_average_starts_with_its_first_value() -> None:
 
 
 def test_a_draft_prefill_extends_one_batch_and_holds_back_new_prompts():
-    cohorts = Cohorts(draft_deadline_s=1, fixed_count=1)
+    cohorts = Cohorts(draft_deadline_s=1, num_cohorts=1)
     for name in "ab":
         cohorts.begin_round(name, 0, 1, is_prefill=False)
     cohorts.wait_for_draft_prefill("b", 4)

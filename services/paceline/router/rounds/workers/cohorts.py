@@ -6,7 +6,8 @@ verifier is *in lockstep*: credit is recalled, and the router batches every roun
 With draft time d and verify time v(N), one cohort alternates drafting and verifying, so a cycle takes d + v(N). With
 two cohorts, one is verified while the other drafts, and a cycle takes max(2·v(N/2), 2·d, d + v(N/2)): each worker
 serves both cohorts in turn, and d is assumed independent of N. Two cohorts win when verify time grows with the tokens
-and drafting takes about as long. One wins when drafts are nearly free (n-gram) or verify time is flat.
+and drafting takes about as long. One wins when drafts are nearly free (n-gram) or verify time is flat. Drafting ahead
+gains as much without lockstep, so two are only an operator's choice for traffic that must wait for its drafts.
 
 A batch is dispatched when all its members are ready, or at the draft deadline; late members join the next batch. The
 first round of a verifier lease is a prefill, so it is dispatched separately and delays no cohort. The session joins
@@ -24,8 +25,6 @@ from paceline.speculation.cost import CostCurve
 from paceline.speculation.step_costs import StepCosts
 from paceline.types.moving_average import Ema
 
-MIN_SWITCH_GAIN = 0.1  # predicted relative gain required to change the number of cohorts
-SWITCH_AFTER_BATCHES = 2  # consecutive batches that must predict that gain; its inputs are already averages
 STAGGER_STEPS = 0.5  # minimum gap between the two cohorts' batches; closer ones would merge into one step
 REGROUP_STEPS = 2.0  # verify steps that a round waits for its cohort's last batch, which may be queued behind a prefill
 DEADLINE_STEPS = 3.0  # verify steps that a round waits for drafts; later drafts would rarely pay off
@@ -84,20 +83,19 @@ class Cohorts:
 
     Args:
         draft_deadline_s: the longest a batch waits; None derives it from measured step times.
-        fixed_count: 1 or 2 cohorts, or 0 to choose from measured times.
+        num_cohorts: 1 or 2.
         curve: step time as a function of rows.
         credit: the rounds that the verifier may run per task outside lockstep.
     """
 
     def __init__(
-        self, *, draft_deadline_s: float | None, fixed_count: int = 0, curve: CostCurve | None = None, credit: int = 1
+        self, *, draft_deadline_s: float | None, num_cohorts: int = 1, curve: CostCurve | None = None, credit: int = 1
     ) -> None:
         self.credit = credit
-        self.num_cohorts = fixed_count or 1
+        self.num_cohorts = num_cohorts
         self.curve = curve or CostCurve()
         self.draft_s = Ema()  # draft request latency; batches that waited for none count as 0
         self.network_s = Ema()  # round trip to the verifier, excluding the time spent there
-        self._count_is_fixed = bool(fixed_count)
         self._draft_deadline_s = draft_deadline_s
         self._rows_per_session = Ema()
         self._cohorts = (_Cohort(), _Cohort())
@@ -106,7 +104,6 @@ class Cohorts:
         self._holding: set[str] = set()  # the sessions that keep the verifier in lockstep
         self._recall_due = False
         self._cohort_of: dict[str, _Cohort] = {}
-        self._switch_streak = 0
         # Sessions without KV pages after each of the last two steps, since one step may not admit them yet.
         self._num_waiting = 0, 0
         self._costs: StepCosts | None = None  # cached until a step ends or the membership changes
@@ -221,11 +218,8 @@ class Cohorts:
         batches = []
         for cohort in (self._prefills, *self._cohorts):
             at = self._dispatch_time(cohort)
-            if at is None or now < at:
-                continue
-            batches.append(cohort.dispatch(now))
-            if cohort is not self._prefills:
-                self._update_num_cohorts()
+            if at is not None and now >= at:
+                batches.append(cohort.dispatch(now))
         return batches
 
     def next_deadline(self) -> float | None:
@@ -308,23 +302,3 @@ class Cohorts:
             self.curve.observe(num_rows, duration_s)
         if is_decode:
             self._rows_per_session.add(num_rows / num_sessions)
-
-    def cycle_times_s(self) -> tuple[float, float]:
-        """Predict the time for every session to complete one round, with one cohort and with two."""
-        num_sessions = self._cohorts[0].size + self._cohorts[1].size
-        draft_s, half_verify_s = self.draft_s.get(0.0), self.verify_s(num_sessions / 2)
-        return draft_s + self.verify_s(num_sessions), max(2 * half_verify_s, 2 * draft_s, draft_s + half_verify_s)
-
-    def _update_num_cohorts(self) -> None:
-        num_sessions = self._cohorts[0].size + self._cohorts[1].size
-        if self._count_is_fixed:
-            return
-        one_cohort_s, two_cohorts_s = self.cycle_times_s()
-        current_s, alternative_s = (
-            (one_cohort_s, two_cohorts_s) if self.num_cohorts == 1 else (two_cohorts_s, one_cohort_s)
-        )
-        better = alternative_s < current_s * (1 - MIN_SWITCH_GAIN) if num_sessions >= 2 else self.num_cohorts == 2
-        self._switch_streak = self._switch_streak + 1 if better else 0
-        if self._switch_streak >= SWITCH_AFTER_BATCHES:
-            self.num_cohorts = 3 - self.num_cohorts
-            self._switch_streak = 0
