@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from paceline.router.images.chat import ChatImages
 from paceline.router.tenants.meter import Meter
+from paceline.router.validation import DEFAULT_CONTEXT_LENGTH
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
@@ -30,6 +31,9 @@ class Backend(Protocol):
 
     def models(self, tenant: str = "", quota: Quota = UNRESTRICTED) -> Sequence[Model]:
         """Return the models and routes that the tenant can use, without naming any other model."""
+
+    def longest_context(self) -> int:
+        """Return the longest context of any model, which bounds a request before its model is known."""
 
     def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
         """Return a detokenizer positioned after the prompt, or None if the model has no tokenizer."""
@@ -112,6 +116,9 @@ class LazyBackend:
 
     def models(self, tenant: str = "", quota: Quota = UNRESTRICTED) -> Sequence[Model]:
         return self._router.models(tenant, quota) if self._router else ()
+
+    def longest_context(self) -> int:
+        return self._router.longest_context() if self._router else DEFAULT_CONTEXT_LENGTH
 
     def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
         return self._connected().token_reader(model, prompt)

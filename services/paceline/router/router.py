@@ -43,6 +43,7 @@ from paceline.router.tenants.auth import OPEN, Keys
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.metering import Metering
 from paceline.router.tenants.storage import TenantStorage
+from paceline.router.validation import DEFAULT_CONTEXT_LENGTH
 from paceline.runtime.rpc.trust import Trust
 from paceline.runtime.threads.shares import Shares
 from paceline.speculation.steering import Steering
@@ -247,6 +248,9 @@ class Router:
         served = [model for model in self._workers.models() if quota.permits(model.model_id)]
         listed = served if self._routes is None else self._routes.with_aliases(served, tenant, quota)
         return listed + alias_cards(listed, self.config.model_aliases)
+
+    def longest_context(self) -> int:
+        return max(self._workers.context_lengths(), default=DEFAULT_CONTEXT_LENGTH)
 
     def _without_alias(self, request: Request) -> Request:
         """A model or a route takes precedence over an alias of the same name."""

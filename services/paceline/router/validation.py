@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from paceline.types.errors import Described, InvalidRequest, Unsupported
 from paceline.types.params import MAX_BAD_WORDS, MAX_LOGIT_BIASES, MAX_STOP_STRINGS, MAX_STOP_TOKEN_IDS
-from paceline.types.requests import Model
 from paceline.types.response_ids import ID_CHARACTERS, MAX_ID_CHARS
 
 MAX_ITEMS = {
@@ -47,10 +46,6 @@ def check_logprob_count(field: str, num_tokens: int, num_top_logprobs: int | Non
 def max_tokens_with_logprobs(num_choices: int, num_top_logprobs: int) -> int:
     """Return the longest output per choice that passes ``check_logprob_count``."""
     return max(1, MAX_RESPONSE_LOGPROBS // (num_choices * (num_top_logprobs + 1)))
-
-
-def longest_context(models: Iterable[Model]) -> int:
-    return max((model.context_length for model in models), default=DEFAULT_CONTEXT_LENGTH)
 
 
 def normalise_role(role: object, field: str) -> str:

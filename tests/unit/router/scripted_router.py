@@ -11,6 +11,7 @@ from typing import Any
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.router.chat.turn import ChatTurn
 from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.router.validation import DEFAULT_CONTEXT_LENGTH
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import TokenReader
@@ -109,6 +110,9 @@ class ScriptedRouter:
         if self.hold:
             await asyncio.Event().wait()
         yield Completed(self.finish, len(prompt), index, stats, Waits(10, 20, 30, 40))
+
+    def longest_context(self) -> int:
+        return max((model.context_length for model in self.models()), default=DEFAULT_CONTEXT_LENGTH)
 
     def models(self, tenant: str = "", quota: object = None) -> Sequence[Model]:
         return self.served

@@ -20,7 +20,6 @@ from paceline.router.headers import merge_headers, parse_baggage, parse_trace_co
 from paceline.router.keep_alive import keeping_alive
 from paceline.router.tenants.auth import Keys
 from paceline.router.tenants.meter import Meter
-from paceline.router.validation import longest_context
 from paceline.runtime.rpc.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
 from paceline.runtime.rpc.certificates import Certificates
 from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES, WorkerServer
@@ -112,7 +111,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         timeout_s = context.time_remaining()
         if timeout_s is not None and timeout_s <= 0:
             raise DeadlineExceeded("the deadline passed before the request was read")
-        max_tokens = longest_context(self._backend.models())
+        max_tokens = self._backend.longest_context()
         trace = parse_trace_context(headers)
         try:
             parse = partial(

@@ -35,9 +35,6 @@ from paceline.router.http.warning_reporter import CountWarning
 from paceline.router.tenants.auth import AllowedHosts, Caller, Keys
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import HEADERS as RATE_LIMIT_HEADERS
-from paceline.router.validation import (
-    longest_context,
-)
 from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import BUDGET_RESET_HEADER, Json
 from paceline.runtime.http.large_json import LargeJson, dump_pieces
@@ -234,7 +231,7 @@ class _Api:
     def _read_object(
         self, request: HttpRequest, caller: Caller, *, has_media: bool = False
     ) -> AbstractAsyncContextManager[dict[str, Any]]:
-        max_token_ids = longest_context(self._backend.models())
+        max_token_ids = self._backend.longest_context()
         return self._body_reader.read(request, caller.tenant, max_token_ids, dict, has_media=has_media)
 
     def _read_request(
@@ -243,7 +240,7 @@ class _Api:
         return self._body_reader.read(
             request,
             caller.tenant,
-            longest_context(self._backend.models()),
+            self._backend.longest_context(),
             lambda body: (body, endpoint.parse(body, self._unknown_fields)),
             has_media=endpoint.has_media,
         )

@@ -25,7 +25,6 @@ from paceline.router.tenants.auth import Caller
 from paceline.router.tenants.meter import Meter
 from paceline.router.validation import (
     check_logprob_count,
-    longest_context,
     max_tokens_with_logprobs,
 )
 from paceline.types.errors import InvalidRequest, PacelineError
@@ -69,7 +68,7 @@ class GenerationRoutes:
         baggage = parse_baggage(headers)
         try:
             meter = await Meter.admit(caller)
-            max_token_ids = longest_context(self._backend.models())
+            max_token_ids = self._backend.longest_context()
             read_body = partial(
                 self._body_reader.read, request, caller.tenant, max_token_ids, has_media=endpoint.has_media
             )
@@ -120,7 +119,7 @@ class GenerationRoutes:
         sampling = parsed.sampling
         if parsed.stream or sampling.logprobs is None:
             return parsed
-        max_tokens = self._max_tokens or longest_context(self._backend.models())
+        max_tokens = self._max_tokens or self._backend.longest_context()
         if sampling.max_tokens is None:
             max_tokens = min(max_tokens, max_tokens_with_logprobs(parsed.num_choices, sampling.logprobs))
             return replace(parsed, sampling=replace(sampling, max_tokens=max_tokens))

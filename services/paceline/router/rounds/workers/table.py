@@ -297,8 +297,14 @@ class Workers:
 
     def models(self) -> list[Model]:
         """List the known models, each as described by its serving verifier with the longest context."""
-        names = dict.fromkeys(verifier.info.model_id for verifier in self.verifiers.values())
-        return [self._model(name) for name in names or self._departed]
+        return list(map(self._model, self._model_ids()))
+
+    def context_lengths(self) -> list[int]:
+        """Return those of ``models``, without the rest of their descriptions."""
+        return [self._best_verifier(name).info.context_length for name in self._model_ids()]
+
+    def _model_ids(self) -> list[str]:
+        return list(dict.fromkeys(verifier.info.model_id for verifier in self.verifiers.values()) or self._departed)
 
     def knows(self, model_id: str) -> bool:
         """Return whether the model has, or has had, a verifier."""
@@ -313,7 +319,7 @@ class Workers:
             NotFound: the name is unknown, or it is empty and there is not exactly one model.
             Unsupported: none of the model's verifiers, up or down, supports the options.
         """
-        known = [model.model_id for model in self.models()]
+        known = self._model_ids()
         if not name and len(known) == 1:
             name = known[0]
         if name not in known and name not in self._departed:
