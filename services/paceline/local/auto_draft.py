@@ -11,6 +11,7 @@ from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
 from paceline.drafters.hidden.mtp.config import MTP, has_head
 from paceline.drafters.selection import draft_weights
+from paceline.engine.hardware import processor
 from paceline.engine.loader import resolver
 from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.engine.loader.footprint import Footprint, footprint
@@ -26,7 +27,14 @@ from paceline.local.draft_choice import (
     without_draft_model,
 )
 from paceline.local.draft_downloads import Fetcher, Unusable
-from paceline.local.draft_ranking import DraftOption, RankedDraft, estimate, free_drafter_gain, rank_drafts
+from paceline.local.draft_ranking import (
+    DraftOption,
+    RankedDraft,
+    arithmetic_speed,
+    estimate,
+    free_drafter_gain,
+    rank_drafts,
+)
 from paceline.local.drafter_trial import Expectation
 from paceline.local.gpu.draft_chooser import VllmDraftChooser
 from paceline.local.gpu.inventory import Gpu
@@ -168,7 +176,9 @@ def best_draft_model(
             if not has_room_for_draft(with_draft, size, item.option.size, available):
                 raise Unusable(_NO_ROOM)
             if name == SELF:
-                return DraftChoice(replace(spec, draft_model=SELF), _summary(item, SELF), speedup=item.gain)
+                return DraftChoice(
+                    replace(spec, draft_model=SELF), _summary(size, item.option, threads, SELF), speedup=item.gain
+                )
             model = fetcher.fetch(name)
         except Unusable as reason:
             progress(f"draft: skipping {resolver.parse(name).model_id}: {reason}")
@@ -179,10 +189,9 @@ def best_draft_model(
         option = item.option
         if model.adapter and (adapted or catalogue.wrote_bundled_text(engine.model)):
             option = replace(option, accepted_length=read_adapter(model.adapter).accepted_length)
-        estimated = estimate(size, option, **threads)
-        summary = _summary(estimated, model.model_id)
+        summary = _summary(size, option, threads, model.model_id)
         choice = with_draft_model(spec, model, summary, str(bundled.adapter) if bundled else name)
-        return replace(choice, speedup=estimated.gain)
+        return replace(choice, speedup=estimate(size, option, **threads).gain)
     return lookups_only(spec, "no draft model can be used")
 
 
@@ -196,7 +205,8 @@ def _options(engine: EngineConfig, target: LocalModel, size: Footprint, draft: D
         yield DraftOption(SELF, "self", footprint(target, dtype, draft.engine.weights or SELF_WEIGHTS))
 
 
-def _summary(item: RankedDraft, model_id: str) -> str:
+def _summary(target: Footprint, option: DraftOption, threads: dict[str, int], model_id: str) -> str:
+    item = estimate(target, option, **threads, speed=arithmetic_speed(processor().flags))
     basis = "an assumed" if item.option.accepted_length is None else "its measured"
     return (
         f"{model_id}, {DESCRIPTIONS[item.option.kind]}: its step takes about {item.step_share:.0%} "

@@ -1,12 +1,12 @@
 """Ranks draft models for a target on a CPU by their estimated gain for one request, without loading anything.
 
 A step reads the weights once and multiplies them by each row, so its time follows from a model's size. The rates were
-fitted on two AVX2 cores. Other machines change both models' steps alike, and mostly their ratio matters.
+fitted on two AVX2 cores. The ranking uses them everywhere, so that replicas on different nodes choose alike.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from paceline.engine.loader.checkpoint.adapter import DRAFT_TOKENS
@@ -26,6 +26,7 @@ _DESKTOP_BYTES_PER_S = 80e9  # where more threads no longer read faster from two
 _SERVER_BYTES_PER_S_PER_CORE = 4e9  # assumed: a server has a memory channel for every six to eight cores
 _THREAD_FLOAT_PRODUCTS_PER_S = 43e9
 _THREAD_INTEGER_PRODUCTS_PER_S = 75e9
+_BFLOAT16_ARITHMETIC = 4.0  # times those; from prefills on AMD Zen 5, which gave 4.1 for integers and 5.7 for floats
 _MAX_QUANTISED_BYTES = 1.5  # per weight
 _EXPOSED_SHARE = 0.15  # of a further row's arithmetic; the rest overlaps with reading the weights
 _LAYER_S = 70e-6
@@ -62,22 +63,27 @@ def used_share(size: Footprint, rows: float) -> float:
     return float(1 - size.expert_share * (1 - size.active_expert_share) ** rows)
 
 
-def _row_seconds(size: Footprint, threads: int) -> float:
+def arithmetic_speed(flags: Collection[str]) -> float:
+    """Return how much faster than with AVX2 a processor multiplies. One with bfloat16 instructions has VNNI too."""
+    return _BFLOAT16_ARITHMETIC if "avx512_bf16" in flags else 1.0
+
+
+def _row_seconds(size: Footprint, threads: int, speed: float) -> float:
     """Return the time of one row's arithmetic."""
     is_quantised = size.weights < _MAX_QUANTISED_BYTES * size.parameters
     products_per_s = _THREAD_INTEGER_PRODUCTS_PER_S if is_quantised else _THREAD_FLOAT_PRODUCTS_PER_S
-    return size.parameters * used_share(size, 1) / (_busy_threads(size, threads) * products_per_s)
+    return size.parameters * used_share(size, 1) / (_busy_threads(size, threads) * products_per_s * speed)
 
 
 def _busy_threads(size: Footprint, threads: int) -> int:
     return min(threads, useful_threads(size.parameters))
 
 
-def step_seconds(size: Footprint, threads: int, rows: int = 1) -> float:
+def step_seconds(size: Footprint, threads: int, rows: int = 1, speed: float = 1.0) -> float:
     machine_bytes_per_s = max(_DESKTOP_BYTES_PER_S, threads * _SERVER_BYTES_PER_S_PER_CORE)
     bytes_per_s = min(_busy_threads(size, threads) * _THREAD_BYTES_PER_S, machine_bytes_per_s)
     read_s = size.weights * used_share(size, rows) / bytes_per_s
-    row_s = _row_seconds(size, threads)
+    row_s = _row_seconds(size, threads, speed)
     memory_bound_s = read_s + _EXPOSED_SHARE * (rows - 1) * row_s
     return size.layers * _LAYER_S + max(memory_bound_s, rows * row_s)
 
@@ -108,20 +114,26 @@ def free_drafter_gain(target: Footprint, threads: int, acceptance: float) -> flo
     return _best_tokens_per_s(target, threads, acceptance, 0.0) * (step_seconds(target, threads) + _ROUND_TRIP_S)
 
 
-def _best_tokens_per_s(target: Footprint, threads: int, acceptance: float, draft_step_s: float) -> float:
+def _best_tokens_per_s(
+    target: Footprint, threads: int, acceptance: float, draft_step_s: float, speed: float = 1.0
+) -> float:
     def tokens_per_s(num_draft_tokens: int) -> float:
-        verify_s = step_seconds(target, threads, 1 + num_draft_tokens)
+        verify_s = step_seconds(target, threads, 1 + num_draft_tokens, speed)
         round_s = num_draft_tokens * draft_step_s + verify_s + 2 * _ROUND_TRIP_S
         return tokens_per_round(acceptance, num_draft_tokens) / round_s
 
     return max(map(tokens_per_s, range(1, _MAX_DRAFT_TOKENS + 1)))
 
 
-def estimate(target: Footprint, option: DraftOption, *, target_threads: int, draft_threads: int) -> RankedDraft:
-    plain_s, draft_s = step_seconds(target, target_threads), step_seconds(option.size, draft_threads)
-    best = _best_tokens_per_s(target, target_threads, option.acceptance, draft_s)
+def estimate(
+    target: Footprint, option: DraftOption, *, target_threads: int, draft_threads: int, speed: float = 1.0
+) -> RankedDraft:
+    """``speed`` is from ``arithmetic_speed``."""
+    plain_s = step_seconds(target, target_threads, speed=speed)
+    draft_s = step_seconds(option.size, draft_threads, speed=speed)
+    best = _best_tokens_per_s(target, target_threads, option.acceptance, draft_s, speed)
     plain_token_s = plain_s + _ROUND_TRIP_S
-    prefill_s = _PROMPT_SHARE * _row_seconds(target, target_threads)
-    draft_prefill_s = _PROMPT_SHARE * _row_seconds(option.size, draft_threads)
+    prefill_s = _PROMPT_SHARE * _row_seconds(target, target_threads, speed)
+    draft_prefill_s = _PROMPT_SHARE * _row_seconds(option.size, draft_threads, speed)
     request_gain = (prefill_s + plain_token_s) / (prefill_s + draft_prefill_s + 1 / best)
     return RankedDraft(option, draft_s / plain_s, best * plain_token_s, request_gain)

@@ -18,7 +18,7 @@ from paceline.local.adapted_drafts import install_adapted, target_folder
 from paceline.local.auto_draft import choose_draft, is_choice_open
 from paceline.local.catalogue import GENERAL_DRAFT, Shape, draft_models
 from paceline.local.cluster import ClusterSpec, LocalCluster
-from paceline.local.draft_ranking import DraftOption, rank_drafts, step_seconds
+from paceline.local.draft_ranking import DraftOption, arithmetic_speed, estimate, rank_drafts, step_seconds
 from paceline.local.gpu.own_head import find_own_head
 from paceline.local.memory import plan_memory
 from paceline.local.spec import SHIPPED, Configurations
@@ -333,3 +333,11 @@ def test_prefill_lowers_the_gain_of_a_whole_request():
     (item,) = rank_drafts(SMOLLM3.footprint("bfloat16", "int4"), [option], target_threads=2, draft_threads=2)
     # The prefill is about a fifth of a plain request.
     assert item.request_gain == pytest.approx(1 / (0.2 + 0.8 / item.gain), rel=0.03)
+
+
+@pytest.mark.parametrize(("flags", "measured"), [({"avx2"}, 1.4), ({"avx2", "avx512_bf16"}, 2.01)])
+def test_the_estimate_for_a_chat_is_near_what_each_kind_of_processor_gave(flags, measured):
+    option = DraftOption("demo", "general", GENERAL_DRAFT.shape.footprint("bfloat16", "w8a8"), accepted_length=2.266)
+    target = SMOLLM3.footprint("bfloat16", "")
+    item = estimate(target, option, target_threads=2, draft_threads=2, speed=arithmetic_speed(flags))
+    assert round(item.request_gain, 1) == pytest.approx(measured, rel=0.15)
