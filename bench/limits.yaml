@@ -102,6 +102,8 @@ tool_scaling:
 traces_load:
   "speed, *": 0.9
 
+# The recorded text depends on the processor, and these limits fit Intel Skylake's. With AMD Zen 5's, the first figure is
+# just below its limit, in release 0.5.0 too.
 ablation:
   "all deciders, against K = 4, at its best load": 1.16
   "all deciders, against K = 4, at its worst load": 1.02
