@@ -30,6 +30,11 @@ TOKEN = 1
 H100_CURVE = ((1, 0.0065), (64, 0.0105), (320, 0.0135))  # an estimate for an 8B model
 
 
+class FixedPrices(StepPrices):
+    def observe(self, shape, head_depth, seconds):
+        """The stand-in's step times are this machine's, and must not decide the widths."""
+
+
 class RecordingExecutor:
     """Stands in for a model that always samples TOKEN, which the interpreter would take hours to run."""
 
@@ -68,7 +73,7 @@ def engine(tmp_path_factory):
     save_tiny(folder := tmp_path_factory.mktemp("tiny"))
     config = verifier_config(*CPU_ARGS, "--max-num-seqs=256", "--block-size=32")
     with closing(loading.start(config, LocalModel(folder, "tiny"))) as engine:
-        engine.prices = StepPrices(StepProfile(H100_CURVE))
+        engine.prices = FixedPrices(StepProfile(H100_CURVE))
         executor = engine.core.model_executor
         yield engine
         engine.core.model_executor = executor
