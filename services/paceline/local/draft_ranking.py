@@ -64,7 +64,10 @@ def used_share(size: Footprint, rows: float) -> float:
 
 
 def arithmetic_speed(flags: Collection[str]) -> float:
-    """Return how much faster than with AVX2 a processor multiplies. One with bfloat16 instructions has VNNI too."""
+    """Return a processor's speed of matrix multiplication, as a multiple of its speed with AVX2 alone.
+
+    One factor covers floats and integers, because every processor with bfloat16 instructions also has VNNI.
+    """
     return _BFLOAT16_ARITHMETIC if "avx512_bf16" in flags else 1.0
 
 

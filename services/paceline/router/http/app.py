@@ -45,7 +45,6 @@ from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unaut
 from paceline.types.requests import Model, Request
 
 T = TypeVar("T")
-ParsedBody = tuple[dict[str, Any], ParsedRequest]
 TokenizerRoute = Callable[[TokenizerEndpoints, T], Awaitable[dict[str, Any]]]
 ReadBody = Callable[[HttpRequest, Caller], AbstractAsyncContextManager[T]]
 
@@ -163,7 +162,7 @@ def _authenticate(keys: Keys, names: AllowedHosts | None, request: HttpRequest) 
 
 
 class _Api:
-    """The routes that generate nothing."""
+    """The handlers of all routes but those that generate text, which ``GenerationRoutes`` has."""
 
     def __init__(
         self,
@@ -205,8 +204,7 @@ class _Api:
         return await self._use_tokenizer(COMPLETIONS, request, self._read_object, TokenizerEndpoints.detokenize)
 
     async def count_tokens(self, request: HttpRequest) -> ASGIApp:
-        read = partial(self._read_request, COUNT_TOKENS)
-        return await self._use_tokenizer(ANTHROPIC, request, read, _count_tokens)
+        return await self._use_tokenizer(ANTHROPIC, request, self._read_messages, TokenizerEndpoints.count_tokens)
 
     async def _use_tokenizer(
         self, api: Endpoint, request: HttpRequest, read: ReadBody[T], route: TokenizerRoute[T]
@@ -234,15 +232,13 @@ class _Api:
         max_token_ids = self._backend.longest_context()
         return self._body_reader.read(request, caller.tenant, max_token_ids, dict, has_media=has_media)
 
-    def _read_request(
-        self, endpoint: Endpoint, request: HttpRequest, caller: Caller
-    ) -> AbstractAsyncContextManager[ParsedBody]:
+    def _read_messages(self, request: HttpRequest, caller: Caller) -> AbstractAsyncContextManager[ParsedRequest]:
         return self._body_reader.read(
             request,
             caller.tenant,
             self._backend.longest_context(),
-            lambda body: (body, endpoint.parse(body, self._unknown_fields)),
-            has_media=endpoint.has_media,
+            lambda body: COUNT_TOKENS.parse(body, self._unknown_fields),
+            has_media=COUNT_TOKENS.has_media,
         )
 
     async def embeddings(self, request: HttpRequest) -> ASGIApp:
@@ -352,8 +348,3 @@ class _Api:
             "max_model_len": model.context_length,  # where vLLM's clients look for it
             "paceline": with_aliases(details, MODEL_KEYS),
         }
-
-
-async def _count_tokens(tokenizer: TokenizerEndpoints, body: ParsedBody) -> dict[str, Any]:
-    _, parsed = body
-    return await tokenizer.count_tokens(parsed)

@@ -6,8 +6,8 @@ verifier is *in lockstep*: credit is recalled, and the router batches every roun
 With draft time d and verify time v(N), one cohort alternates drafting and verifying, so a cycle takes d + v(N). With
 two cohorts, one is verified while the other drafts, and a cycle takes max(2·v(N/2), 2·d, d + v(N/2)): each worker
 serves both cohorts in turn, and d is assumed independent of N. Two cohorts win when verify time grows with the tokens
-and drafting takes about as long. One wins when drafts are nearly free (n-gram) or verify time is flat. Drafting ahead
-gains as much without lockstep, so two are only an operator's choice for traffic that must wait for its drafts.
+and drafting takes about as long. One wins when drafts are nearly free (n-gram) or verify time is flat. With default
+settings a second cohort gains nothing in the ablation, so it is a setting for traffic that must wait for its drafts.
 
 A batch is dispatched when all its members are ready, or at the draft deadline; late members join the next batch. The
 first round of a verifier lease is a prefill, so it is dispatched separately and delays no cohort. The session joins

@@ -300,7 +300,7 @@ class Workers:
         return list(map(self._model, self._model_ids()))
 
     def context_lengths(self) -> list[int]:
-        """Return those of ``models``, without the rest of their descriptions."""
+        """Return each model's context length. Every request needs them, and ``models`` costs much more."""
         return [self._best_verifier(name).info.context_length for name in self._model_ids()]
 
     def _model_ids(self) -> list[str]:
