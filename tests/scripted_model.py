@@ -4,7 +4,7 @@ import copy
 import random
 import threading
 from collections.abc import Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field
 from functools import cache
 
@@ -24,7 +24,9 @@ from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.http.responses.conversations import Conversations
 from paceline.router.router import Router
+from paceline.router.serve.replica import Replica
 from paceline.router.tenants.auth import OPEN
+from paceline.runtime.machine.ports import Reservation
 from paceline.runtime.rpc.server import WorkerServer
 from paceline.text.codec import TextCodec
 from paceline.verifier import assembly as verifier_assembly
@@ -190,6 +192,30 @@ async def frontend(settings, *, keys=OPEN, spans=None):
         await ingress.stop(0)
         await router.close()
         await conversations.close()
+
+
+@dataclass
+class RunningReplica:
+    replica: Replica
+    address: str  # of gRPC
+    http_port: int
+
+    @property
+    def url(self):
+        return f"http://127.0.0.1:{self.http_port}"
+
+
+@asynccontextmanager
+async def running_replica(settings):
+    """A router as Ray Serve runs it, on real ports."""
+    with closing(Reservation("grpc", "127.0.0.1", 0)) as rpc, closing(Reservation("http", "127.0.0.1", 0)) as http:
+        config = RouterConfig(**settings)
+        replica = Replica(config, rpc.port, http.port, lambda config, texts: Router.connect(config, texts=texts))
+        await replica.start(PATIENCE_S)
+        try:
+            yield RunningReplica(replica, rpc.address, http.port)
+        finally:
+            await replica.stop()
 
 
 @asynccontextmanager

@@ -1,24 +1,20 @@
 """``previous_response_id`` and ``item_reference``, and the stores behind them."""
 
 import asyncio
-from contextlib import closing
 
 import pytest
-from paceline.config.router import RouterConfig
 from paceline.router.http.responses.stores import MemoryStore
-from paceline.router.router import Router
-from paceline.router.serve.replica import Replica
 from paceline.router.tenants.auth import Caller, Keys, _digest
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import Reservation, shared_socket
+from paceline.runtime.machine.ports import shared_socket
 from paceline.types.response_ids import possible_request_ids
 
 from tests.http_clients import plain_http_client
 from tests.redis_servers import redis_server
-from tests.scripted_model import Script, frontend, scripted_cluster, scripted_workers
+from tests.scripted_model import Script, frontend, running_replica, scripted_cluster, scripted_workers
 from tests.unit.chat.kit import ASK, CALL, PORT, THOUGHT, events, warnings_of
 from tests.unit.router.routes import kit as routes
-from tests.waiting import PATIENCE_S, until
+from tests.waiting import until
 
 PATH = "/v1/responses"
 TOOLS = [{"type": "function", "name": "tide", "parameters": PORT}]
@@ -174,21 +170,13 @@ async def test_a_response_that_ends_while_its_router_drains_can_be_continued_on_
     script = Script("High tide is at noon.", pause_after="High tide")
     async with redis_server() as redis, scripted_workers(script) as workers:
         settings = workers | {"affinity_redis": redis.url, "response_store": {"shared": True}}
-        with closing(Reservation("grpc", "127.0.0.1", 0)) as grpc, closing(Reservation("http", "127.0.0.1", 0)) as port:
-            leaving = Replica(
-                RouterConfig(**settings),
-                grpc.port,
-                port.port,
-                lambda config, texts: Router.connect(config, texts=texts),
-            )
-            await leaving.start(PATIENCE_S)
-            async with plain_http_client(f"http://{port.address}") as http:
-                running = asyncio.create_task(http.post(PATH, json={"input": ASK, "temperature": 0}))
-                await until(lambda: script.prompts)
-                stopping = asyncio.create_task(leaving.stop())
-                await asyncio.sleep(0)
-                script.proceed.set()
-                first, _ = await asyncio.gather(running, stopping)
+        async with running_replica(settings) as leaving, plain_http_client(leaving.url) as http:
+            running = asyncio.create_task(http.post(PATH, json={"input": ASK, "temperature": 0}))
+            await until(lambda: script.prompts)
+            stopping = asyncio.create_task(leaving.replica.stop())
+            await asyncio.sleep(0)
+            script.proceed.set()
+            first, _ = await asyncio.gather(running, stopping)
         async with frontend(settings) as other:
             await respond(other, input=[AGAIN], previous_response_id=first.json()["id"])
     assert "High tide is at noon." in script.prompts[-1]

@@ -148,7 +148,6 @@ def test_draft_workers_stay_on_the_cpus_that_vllm_leaves():
     assert configs.draft_devices() == {"cpu"}
     assert configs.draft.hidden.threads == max(1, usable_cores() - 1)
     assert configs.verifier.projectors == (configs.draft.hidden.checkpoint,)
-    assert configs.of("router", {}).draft_ahead == "auto"  # drafting overlaps with verification
 
 
 async def test_a_verifier_that_crashes_while_loading_leaves_no_workers(tmp_path):

@@ -41,10 +41,19 @@ def test_a_cluster_fits_its_threads_to_the_models(models, options, expected):
     assert on_64_cores(models, **options).cpu_allocation() == f"64 of 128 CPUs, shared: {expected}"
 
 
-@pytest.mark.parametrize(("model", "expected"), [("large", "never"), ("demo", "auto")])
-def test_steps_overlap_only_on_spare_physical_cores(models, model, expected):
-    router = on_64_cores(models, model=model).of("router", {})
-    assert router.draft_ahead == expected
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        pytest.param({"model": "demo"}, "auto", id="spare physical cores"),
+        pytest.param({}, "never", id="only hyperthreads are spare"),
+        pytest.param({"threads": 100}, "auto", id="the router sees for itself that the CPUs are shared"),
+        pytest.param({"settings": ("verifier.engine.device=cuda",)}, "auto", id="the target is on a GPU"),
+        pytest.param({"engine": "vllm"}, "auto", id="vLLM has cores of its own"),
+        pytest.param({"settings": ("router.draft_ahead=always",)}, "always", id="the user chose"),
+    ],
+)
+def test_steps_overlap_unless_they_would_share_physical_cores(models, options, expected):
+    assert on_64_cores(models, **options).of("router", {}).draft_ahead == expected
 
 
 @pytest.mark.parametrize(

@@ -2,17 +2,14 @@
 
 import asyncio
 import time
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.router.router import Router
-from paceline.router.serve.replica import Replica
-from paceline.runtime.machine.ports import Reservation
 from paceline.types.response_ids import possible_request_ids
 
 from tests.http_clients import plain_http_client
-from tests.scripted_model import Script, scripted_cluster, scripted_workers
+from tests.scripted_model import Script, running_replica, scripted_cluster, scripted_workers
 from tests.unit.chat.kit import ASK, warnings_of
 from tests.waiting import PATIENCE_S
 
@@ -25,15 +22,9 @@ BEARER = ("authorization", f"Bearer {KEY}")
 @asynccontextmanager
 async def replica(tmp_path, **settings):
     (tmp_path / "keys.yaml").write_text(f"{KEY}: ada")
-    async with scripted_workers(Script("Hi.")) as workers:
-        config = RouterConfig(**workers, api_keys_file=str(tmp_path / "keys.yaml"), **settings)
-        with closing(Reservation("grpc", "127.0.0.1", 0)) as grpc, closing(Reservation("http", "127.0.0.1", 0)) as http:
-            served = Replica(config, grpc.port, http.port, lambda config, texts: Router.connect(config, texts=texts))
-            await served.start(PATIENCE_S)
-            try:
-                yield http.port
-            finally:
-                await served.stop()
+    settings["api_keys_file"] = str(tmp_path / "keys.yaml")
+    async with scripted_workers(Script("Hi.")) as workers, running_replica(workers | settings) as running:
+        yield running.http_port
 
 
 @pytest.mark.parametrize(

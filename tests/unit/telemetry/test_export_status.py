@@ -11,14 +11,10 @@ import pytest
 from aiohttp import test_utils, web
 from paceline.cli.serving.trace_export import reporting_export
 from paceline.config.common import Telemetry
-from paceline.config.router import RouterConfig
-from paceline.router.router import Router
-from paceline.router.serve.replica import Replica
-from paceline.runtime.machine.ports import Reservation
 from paceline.telemetry import names
 from paceline.telemetry.export_status import check_export
 
-from tests.scripted_model import Script, scripted_workers
+from tests.scripted_model import Script, running_replica, scripted_workers
 from tests.unit.provenance.fake_jaeger import fake_jaeger
 from tests.unit.provenance.kit import run
 from tests.unit.provenance.test_traces import trace_request
@@ -150,13 +146,9 @@ async def test_serve_reports_each_change_once():
 
 @asynccontextmanager
 async def router_exporting_to(endpoint):
-    with closing(Reservation("grpc", "127.0.0.1", 0)) as rpc, closing(Reservation("http", "127.0.0.1", 0)) as http:
-        async with scripted_workers(Script("ok"), None) as workers:
-            config = RouterConfig(**workers, telemetry=Telemetry(otlp_endpoint=endpoint))
-            replica = Replica(config, rpc.port, http.port, lambda config, texts: Router.connect(config, texts=texts))
-            await replica.start(PATIENCE_S)
-            yield rpc.address, f"http://{http.address}"
-            await replica.stop()
+    settings = {"telemetry": Telemetry(otlp_endpoint=endpoint)}
+    async with scripted_workers(Script("ok")) as workers, running_replica(workers | settings) as running:
+        yield running.address, running.url
 
 
 @pytest.mark.parametrize(("is_set", "cause"), [(True, "Jaeger's UI"), (False, "OTEL_EXPORTER_OTLP_ENDPOINT")])
