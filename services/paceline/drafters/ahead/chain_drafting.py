@@ -185,7 +185,7 @@ class ChainDrafting:
                 return
             step_s = self._step(growing)
             now = clock()
-            self._sizer.observe(step_s, max(0.0, now - began_s - step_s))
+            self._sizer.observe(step_s, max(0.0, now - began_s - step_s), len(growing))
             if interrupted() or is_due(chains, now, self._sizer.shortest_pass_s):
                 return
 

@@ -187,7 +187,8 @@ class AheadDrafting:
             model_s = duration_s
         self._step_times.observe(num_computed // batch.num_steps, duration_s / batch.num_steps)
         now = clock()
-        self._sizer.observe(model_s / batch.num_steps, running.host_s + now - running.started_s - model_s)
+        host_s = running.host_s + now - running.started_s - model_s
+        self._sizer.observe(model_s / batch.num_steps, host_s, num_nodes / batch.num_steps)
         self._sizer.adapt_width(
             len(rows),
             running.host_s + late_s + now - computed_s,

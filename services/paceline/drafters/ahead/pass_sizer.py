@@ -18,12 +18,43 @@ INITIAL_WIDTH = 2.0
 WIDTH_GAIN = 0.2  # exponent of the correction after each pass
 SLOW_HOST_STEPS = 1.5  # a host is slow if it leaves the model idle for more steps than this in each pass
 MAX_PASS_STEPS = 5  # commits, new branches and awaited drafts all wait for the end of a pass
+FIT_GAIN = 0.05  # weight of the latest pass in the cost of a branch
+MIN_SPREAD = 0.05  # of the mean number of branches; passes that differ by less say little about a branch's cost
+
+
+class _StepTimeFit:
+    """A line through the recent steps' times, by their number of branches.
+
+    Each branch reads the whole context. The engine's cost curve has only rows, so it takes that for a slower machine.
+    """
+
+    def __init__(self) -> None:
+        self._num_branches = Ema(FIT_GAIN)
+        self._step_s = Ema(FIT_GAIN)
+        self._variance = Ema(FIT_GAIN, 0.0)
+        self._covariance_s = Ema(FIT_GAIN, 0.0)
+
+    def add(self, num_branches: float, step_s: float) -> None:
+        more_branches = num_branches - self._num_branches.get(num_branches)
+        longer_s = step_s - self._step_s.get(step_s)
+        self._variance.add(more_branches**2)
+        self._covariance_s.add(more_branches * longer_s)
+        self._num_branches.add(num_branches)
+        self._step_s.add(step_s)
+
+    def shortest_step_s(self) -> float:
+        """Return the time of a step with one branch."""
+        num_branches = self._num_branches.get(1.0)
+        variance = self._variance.get(0.0) + (MIN_SPREAD * num_branches) ** 2
+        branch_s = max(0.0, self._covariance_s.get(0.0) / variance)
+        return self._step_s.get(0.0) - branch_s * (num_branches - 1)
 
 
 class PassSizer:
     def __init__(self) -> None:
         self.width = INITIAL_WIDTH  # branches per session and pass
         self._step_s = Ema(0.2)
+        self._fit = _StepTimeFit()
         self._host_s = Ema(0.2)  # of a pass, while the model is idle; includes handing the trees over
 
     @property
@@ -46,14 +77,19 @@ class PassSizer:
             num_steps = max(num_steps, int(2 * host_s / step_s))
         return min(max(1, num_steps), MAX_PASS_STEPS)
 
-    def observe(self, step_s: float, host_s: float) -> None:
-        _add_clipped(self._step_s, step_s)
-        _add_clipped(self._host_s, host_s)
+    def observe(self, step_s: float, host_s: float, num_branches: float) -> None:
+        """``step_s`` and ``num_branches`` are the means over a pass's steps."""
+        step_s = _clipped(step_s, self._step_s)
+        self._step_s.add(step_s)
+        self._fit.add(num_branches, step_s)
+        self._host_s.add(_clipped(host_s, self._host_s))
 
     def adapt_width(
         self, num_branches: int, bookkeeping_s: float, *, best_step_s: float, interval_s: float, was_full: bool
     ) -> None:
-        goal_s = max(STEP_SLACK * best_step_s, interval_s / MIN_STEPS_PER_INTERVAL)
+        """``best_step_s`` is the time of one row on the engine's cost curve, as scaled to the recent steps."""
+        shortest_step_s = min(best_step_s, self._fit.shortest_step_s())
+        goal_s = max(STEP_SLACK * shortest_step_s, interval_s / MIN_STEPS_PER_INTERVAL)
         load = self._step_s.get(0.0) / goal_s
         if num_branches > FREE_BRANCHES:
             load = max(load, min(bookkeeping_s / (HOST_SHARE * interval_s), MAX_SLOWDOWN))
@@ -62,6 +98,6 @@ class PassSizer:
             self.width = max(1.0, self.width / load**WIDTH_GAIN)
 
 
-def _add_clipped(average_s: Ema, sample_s: float) -> None:
+def _clipped(sample_s: float, average_s: Ema) -> float:
     """A sample that far exceeds the average was a stall."""
-    average_s.add(min(sample_s, MAX_SLOWDOWN * (average_s.value or sample_s)))
+    return min(sample_s, MAX_SLOWDOWN * (average_s.value or sample_s))
