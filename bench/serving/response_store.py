@@ -1,4 +1,4 @@
-"""Measures what storing responses costs a router with default settings, in about eight minutes.
+"""Measures what storing responses costs a router with default settings, in about ten minutes.
 
 The model is fake and takes no time, so the router is the bottleneck. Batches of 64 streams run with and without
 `store`, in turns. Then 100,000 responses of up to 16 KB are stored, which is several times what the store holds.

@@ -5,7 +5,7 @@ time. Plain decoding, the same draft model inside the engine and a head are calc
 CPU time at all. Every request decodes with a context of 1,000 tokens; prefill is left out.
 
 The comparison has no bar. The estimate by which `serve` and `advise` choose a pool has one: its mean error against
-these runs, to which it is fitted, is at most 10 %.
+these runs, on which it is based, is at most 10 %.
 """
 
 from __future__ import annotations

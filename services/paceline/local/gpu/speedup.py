@@ -14,7 +14,7 @@ from paceline.vllm_adapter.widths import MAX_GRAPH_ROWS
 
 TYPICAL_CONTEXT_TOKENS = 1000
 _WAITING_TRIPS_S = 0.0025  # assumed for the four messages of a round that waits for a draft worker
-_POOL_DOUBLING_S = 0.0011  # fitted to `python -m bench pools`, which prints the error
+_POOL_DOUBLING_S = 0.0011  # from `python -m bench pools`; its best fit would overrate some pools by a quarter
 _LAYER_WEIGHTS_PER_SQUARED_WIDTH = 12
 _VALUE_BYTES = 2
 
