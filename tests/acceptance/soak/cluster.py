@@ -39,6 +39,7 @@ CONTINUATION_TOKENS = 16_384
 AUDIT_FILE_BYTES = 8 << 20
 TABLE_ENTRIES = 2048
 FOLDER_BYTES = 16 << 20
+RESPONSE_STORE_BYTES = 256 << 10
 
 
 @dataclass(eq=False)
@@ -194,7 +195,7 @@ class Cluster:
 def _with_small_tables(role: str, config: dict[str, Any]) -> dict[str, Any]:
     """Only for the members whose memory is measured, because the release lacks these settings."""
     if role == "router":
-        return config | {"affinity_prefixes": TABLE_ENTRIES}
+        return config | {"affinity_prefixes": TABLE_ENTRIES, "response_store": {"memory_bytes": RESPONSE_STORE_BYTES}}
     if role == "verifier":
         return config | {"cache": config["cache"] | {"tracked_blocks": TABLE_ENTRIES, "folder_bytes": FOLDER_BYTES}}
     return config
