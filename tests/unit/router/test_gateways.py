@@ -24,7 +24,7 @@ async def replica(tmp_path, **settings):
     (tmp_path / "keys.yaml").write_text(f"{KEY}: ada")
     settings["api_keys_file"] = str(tmp_path / "keys.yaml")
     async with scripted_workers(Script("Hi.")) as workers, running_replica(workers | settings) as running:
-        yield running.http_port
+        yield running
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ async def test_a_valid_key_suffices_whatever_else_a_gateway_adds(tmp_path):
         [BEARER, ("traceparent", "0"), ("tracestate", "=,"), ("baggage", "a=%ff,,")],
         [BEARER, (b"x-request-id", b"\xff\xfe"), (b"baggage", b"paceline.domain=\xff")],
     ]
-    async with replica(tmp_path) as port, plain_http_client(f"http://127.0.0.1:{port}") as http:
+    async with replica(tmp_path) as running, plain_http_client(running.url) as http:
         statuses = [(await http.post(PATH, json=BODY, headers=headers)).status_code for headers in additions]
         assert statuses == [200] * len(additions)
         wrong = [("authorization", "Bearer wrong"), ("x-api-key", "wrong"), ("host", "llm.example")]
@@ -71,8 +71,8 @@ async def test_a_valid_key_suffices_whatever_else_a_gateway_adds(tmp_path):
 
 async def test_an_idle_connection_is_kept_as_long_as_the_setting_says(tmp_path):
     assert RouterConfig().http_idle_timeout_s >= 120
-    async with replica(tmp_path, http_idle_timeout_s=1) as port:
-        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    async with replica(tmp_path, http_idle_timeout_s=1) as running:
+        reader, writer = await asyncio.open_connection("127.0.0.1", running.http_port)
         started = time.monotonic()
         writer.write(b"GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n")
         async with asyncio.timeout(PATIENCE_S):

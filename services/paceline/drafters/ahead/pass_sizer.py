@@ -18,14 +18,15 @@ INITIAL_WIDTH = 2.0
 WIDTH_GAIN = 0.2  # exponent of the correction after each pass
 SLOW_HOST_STEPS = 1.5  # a host is slow if it leaves the model idle for more steps than this in each pass
 MAX_PASS_STEPS = 5  # commits, new branches and awaited drafts all wait for the end of a pass
-FIT_GAIN = 0.05  # weight of the latest pass in the cost of a branch
-MIN_SPREAD = 0.05  # of the mean number of branches; passes that differ by less say little about a branch's cost
+FIT_GAIN = 0.05  # weight of the latest pass in the regression's moving averages
+MIN_SPREAD = 0.05  # regularizes the regression: a standard deviation, as a fraction of the mean number of branches
 
 
 class _StepTimeFit:
-    """A line through the recent steps' times, by their number of branches.
+    """A linear regression of recent step times on the number of branches.
 
-    Each branch reads the whole context. The engine's cost curve has only rows, so it takes that for a slower machine.
+    Each branch reads the whole context.
+    The engine's cost curve counts only rows, so it mistakes that time for a slower machine.
     """
 
     def __init__(self) -> None:
@@ -88,6 +89,7 @@ class PassSizer:
         self, num_branches: int, bookkeeping_s: float, *, best_step_s: float, interval_s: float, was_full: bool
     ) -> None:
         """``best_step_s`` is the time of one row on the engine's cost curve, as scaled to the recent steps."""
+        # The regression has no slope until the number of branches has varied. Until then, the curve is the estimate.
         shortest_step_s = min(best_step_s, self._fit.shortest_step_s())
         goal_s = max(STEP_SLACK * shortest_step_s, interval_s / MIN_STEPS_PER_INTERVAL)
         load = self._step_s.get(0.0) / goal_s

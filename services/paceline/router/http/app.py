@@ -162,7 +162,7 @@ def _authenticate(keys: Keys, names: AllowedHosts | None, request: HttpRequest) 
 
 
 class _Api:
-    """The handlers of all routes but those that generate text, which ``GenerationRoutes`` has."""
+    """Handles the routes that do not generate text. ``GenerationRoutes`` handles the others."""
 
     def __init__(
         self,
