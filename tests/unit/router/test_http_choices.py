@@ -100,6 +100,22 @@ async def test_an_error_in_one_choice_ends_all_of_them() -> None:
         assert router.closed.is_set()
 
 
+class RefusingRouter(ScriptedRouter):
+    """Opens the first choice and refuses the second in the same iteration of the event loop."""
+
+    async def _events(self, request):
+        if request.choice:
+            raise Overloaded("no room for this one", retry_after_s=2)
+        yield Started(request.request_id, "s", "fake", MODEL.fingerprint, MODEL.numerics_class, (1, 2, 3), 0, 1)
+
+
+async def test_a_refusal_keeps_its_status_if_another_choice_opens_at_that_moment():
+    async with client_of(RefusingRouter()) as client:
+        with pytest.raises(openai.RateLimitError) as refusal:
+            await client.chat.completions.create(model="", messages=CHAT, n=2, stream=True)
+    assert refusal.value.response.headers["retry-after"] == "2"
+
+
 async def test_disconnect_cancels_every_choice() -> None:
     router = ScriptedRouter(hold=True)
     async with client_of(router) as client:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from paceline.router.backend import Backend
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.tenants.meter import Meter
-from paceline.types.requests import MAX_CHOICES, SEED_BITS, Request, StreamEvent
+from paceline.types.requests import MAX_CHOICES, SEED_BITS, Request, Started, StreamEvent
 
 ChoiceEvent = tuple[int, StreamEvent]  # the index of a choice, and one of its events
 _MAX_RUNNING_CHOICES = MAX_CHOICES  # per HTTP request; further choices wait here instead of in the admission queue
@@ -79,14 +79,15 @@ async def _merged_choices(backend: Backend, meter: Meter) -> AsyncGenerator[list
     tasks = [asyncio.ensure_future(run_choice(index)) for index in range(len(requests))]
     try:
         while num_running:
+            # Started alone would begin a stream, and a refusal would lose its HTTP status. It has no billed output.
+            if errors and all(isinstance(event, Started) for _, event in waiting):
+                raise errors[0]
             if waiting:
                 batch = waiting.copy()
                 waiting.clear()
                 taken.set()
                 taken.clear()
                 yield batch
-            elif errors:
-                raise errors[0]
             else:
                 changed.clear()
                 await changed.wait()
