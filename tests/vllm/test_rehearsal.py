@@ -14,8 +14,11 @@ from contextlib import ExitStack
 from typing import NamedTuple
 
 import pytest
+import torch
 import transformers
 import yaml
+from paceline.engine.backends.cpu import native
+from paceline.engine.loader.cache_folder import cache_root
 from paceline.local import vllm_launch
 from paceline.types.params import SamplingParams
 from paceline_client import AsyncClient, Client, Speculation
@@ -59,9 +62,17 @@ REHEARSALS = [
 
 
 class ImagePod(Pod):
-    """Unlike other tests' pods, it has none of this machine's models and caches."""
+    """Unlike other tests' pods, it has none of this machine's models and caches, except the compiled kernels."""
 
     inherited_variables = ()
+
+    def __init__(self, folder, address, hosts):
+        super().__init__(folder, address, hosts)
+        # An image includes them. Compiling takes minutes, which would count against the wait for readiness.
+        native.kernels(torch.float32, torch.device("cpu"))
+        (cache := folder / ".cache/paceline").mkdir(parents=True)
+        for kernels in cache_root().glob("kernels-*"):
+            (cache / kernels.name).symlink_to(kernels)
 
     def _spawn(self, command, environment):
         return super()._spawn(command, {**environment, "HOME": str(self.folder)})
@@ -187,6 +198,7 @@ def test_a_replica_that_started_online_drains_into_one_that_started_offline(case
         api_key = secret_files(secrets[0])["api-key"]
         streams = asyncio.run(drain_during_streams(f"{pods['router'].address}:9000", api_key, case, pods[verifier]))
     assert "draining; sessions left: 1" in pods[verifier].log
+    assert "compiling" not in pods[draft].log
     for chunks in streams:
         tokens = [token.id for chunk in chunks for token in chunk.tokens]
         params = SamplingParams(**SAMPLING | {"max_tokens": len(tokens)}, logit_bias=tuple(BIAS.items()))
