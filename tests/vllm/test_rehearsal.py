@@ -11,6 +11,7 @@ import os
 import re
 import shutil
 from contextlib import ExitStack
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -62,20 +63,25 @@ REHEARSALS = [
 
 
 class ImagePod(Pod):
-    """Unlike other tests' pods, it has none of this machine's models and caches, except the compiled kernels."""
+    """Unlike other tests' pods, it has none of this machine's models and caches."""
 
     inherited_variables = ()
 
-    def __init__(self, folder, address, hosts):
-        super().__init__(folder, address, hosts)
-        # An image includes them. Compiling takes minutes, which would count against the wait for readiness.
-        native.kernels(torch.float32, torch.device("cpu"))
-        (cache := folder / ".cache/paceline").mkdir(parents=True)
-        for kernels in cache_root().glob("kernels-*"):
-            (cache / kernels.name).symlink_to(kernels)
-
     def _spawn(self, command, environment):
         return super()._spawn(command, {**environment, "HOME": str(self.folder)})
+
+
+class DraftPod(ImagePod):
+    """Has compiled CPU kernels, as an image does. Compiling them would use up most of the wait for readiness."""
+
+    def _spawn(self, command, environment):
+        native.kernels(torch.float32, torch.device("cpu"))
+        home = Path(environment.get("PACELINE_HOME", self.folder / ".cache/paceline"))
+        home.mkdir(parents=True, exist_ok=True)
+        for kernels in cache_root().glob("kernels-*"):
+            if not (home / kernels.name).exists():
+                (home / kernels.name).symlink_to(kernels)
+        return super()._spawn(command, environment)
 
 
 @pytest.fixture
@@ -182,7 +188,8 @@ def test_a_replica_that_started_online_drains_into_one_that_started_offline(case
 
     names = ("redis", "router", draft, verifier, "offline")
     hosts = {f"it-paceline-{name}": f"127.15.{hash(tmp_path) % 256}.{number}" for number, name in enumerate(names, 1)}
-    pods = {name: ImagePod(tmp_path / name, hosts[f"it-paceline-{name}"], hosts) for name in names}
+    kinds = dict.fromkeys(names, ImagePod) | {draft: DraftPod}
+    pods = {name: kind(tmp_path / name, hosts[f"it-paceline-{name}"], hosts) for name, kind in kinds.items()}
     with ExitStack() as stack:
         for pod in pods.values():
             stack.callback(pod.stop, 0)
