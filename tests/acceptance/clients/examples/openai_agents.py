@@ -35,7 +35,8 @@ def _ask(model: Model) -> None:
         asked.append(city)
         return f"The weather in {city} is sunny."
 
-    settings = ModelSettings(tool_choice="required")
+    # When it samples, the demo model often repeats its call until the agent's turn limit, even without speculation.
+    settings = ModelSettings(tool_choice="required", temperature=0)
     agent = Agent("Assistant", instructions="Be brief.", tools=[get_weather], model=model, model_settings=settings)
     assert Runner.run_sync(agent, "What's the weather in Tokyo?").final_output
     assert asked
