@@ -172,7 +172,7 @@ async def both_servers(
     model: Path, args: Sequence[str], settings: Sequence[str], logs: Path
 ) -> AsyncIterator[dict[str, Server]]:
     await asyncio.to_thread(logs.mkdir)
-    ours, theirs = Panel(logs / "paceline.panel"), Panel(logs / "vllm.panel")
+    ours, theirs = (Panel.create(logs / f"{name}.panel", StepTimes.H100) for name in ("paceline", "vllm"))
 
     def args_with(panel: Panel) -> tuple[str, ...]:
         return *args, f"--additional-config={json.dumps({PANEL_KEY: str(panel.path)})}"

@@ -74,9 +74,9 @@ class Setup:
 
     @asynccontextmanager
     async def paceline(
-        self, name: str, kv_tokens: int, settings: Sequence[str], *, verifiers: int = 1
+        self, name: str, kv_tokens: int, settings: Sequence[str], step_times: StepTimes, *, verifiers: int = 1
     ) -> AsyncIterator[Server]:
-        panel = Panel(self._logs / f"{name}.panel")
+        panel = Panel.create(self._logs / f"{name}.panel", step_times)
         spec = ClusterSpec(
             model=str(self.model),
             engine="vllm",
@@ -90,7 +90,7 @@ class Setup:
 
     @asynccontextmanager
     async def vllm(self, name: str, kv_tokens: int) -> AsyncIterator[Server]:
-        panel = Panel(self._logs / f"{name}.panel")
+        panel = Panel.create(self._logs / f"{name}.panel", StepTimes.H100)
         async with servers.vllm_serve(self.model, self._vllm_args(panel, kv_tokens), self._logs / f"{name}.log") as url:
             yield Server(url, panel)
 
@@ -142,8 +142,6 @@ async def replay(name: str, running: Sequence[Server], conversations: Sequence[S
             if prompts:
                 waiting.append((url, prompts))
 
-    for server in running:
-        server.panel.step_times = StepTimes.H100
     before = sum(server.panel.prefilled_tokens for server in running)
     started_s = time.perf_counter()
     await asyncio.gather(*(run_agent() for _ in range(NUM_AGENTS)))
@@ -164,7 +162,7 @@ async def measure_agents(setup: Setup, arguments: Namespace) -> bool:
     needed = unlimited_prefill(prompts)
     print(f"agents: {len(conversations)} conversations of {total} tokens; each engine holds {kv_tokens}")
     print(f"agents: {len(prompts)} prompts of {sum(map(len, prompts))} tokens; an unlimited cache prefills {needed}")
-    async with setup.paceline("agents", kv_tokens, setup.tiers, verifiers=2) as server:
+    async with setup.paceline("agents", kv_tokens, setup.tiers, StepTimes.H100, verifiers=2) as server:
         ours = await replay(pace.PACELINE, [server], conversations)
     met = stats.goal_at_most(
         f"agents, {setup.name}, prefill against an unlimited cache", ours / needed, MAX_PREFILL_RATIO
@@ -220,8 +218,8 @@ class Traffic:
 
 async def measure_decoding(setup: Setup, arguments: Namespace) -> bool:
     async with (
-        setup.paceline("tiers", STREAM_KV_TOKENS, setup.tiers) as with_tiers,
-        setup.paceline("no-tiers", STREAM_KV_TOKENS, NO_TIERS) as without,
+        setup.paceline("tiers", STREAM_KV_TOKENS, setup.tiers, StepTimes.FIXED) as with_tiers,
+        setup.paceline("no-tiers", STREAM_KV_TOKENS, NO_TIERS, StepTimes.FIXED) as without,
     ):
         sides = {"with tiers": Traffic(with_tiers), "without tiers": Traffic(without)}
         for side in sides.values():

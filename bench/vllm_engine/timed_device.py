@@ -50,6 +50,13 @@ class Panel:
         size = 1 + len(Usage._fields)
         self._values = np.asarray(np.memmap(path, np.float64, "r+" if path.exists() else "w+", shape=(size,)))
 
+    @classmethod
+    def create(cls, path: Path, step_times: StepTimes) -> Panel:
+        """Call this before the server starts: Paceline times steps at start-up, and prices a prefill by them."""
+        panel = cls(path)
+        panel.step_times = step_times
+        return panel
+
     @property
     def step_times(self) -> StepTimes:
         return StepTimes(int(self._values[0]))
