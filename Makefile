@@ -1,6 +1,6 @@
-# Everything runs from .venv in this clone; `make run` and `make test` need nothing but Python 3.11+ and make.
+# Everything runs from .venv in this clone; `make run` and `make test` need nothing but Python 3.14 and make.
 SHELL := /bin/bash
-PYTHON ?= python3
+PYTHON ?= python$(shell cat .python-version)
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
@@ -28,7 +28,7 @@ TOOLS_buildx := docker-buildx=0.34
 TOOLS_grpcurl := grpcurl
 TOOLS_jaeger := jaeger-all-in-one=1.31
 TOOLS_llama := llama.cpp=9222
-TOOLS_node := nodejs=22
+TOOLS_node := nodejs=26
 TOOLS_ollama := "ollama=0.24=cpu*"
 # The coding agents among the names that `make clients ONLY=...` accepts.
 AGENTS := codex opencode qwen-code aider
@@ -239,7 +239,6 @@ tools: .tools/helm .tools/fleet .tools/buildx ## Install Helm, a Kubernetes cont
 
 # Prerequisites of the targets above.
 
-# The pip that comes with Python 3.11 takes twice as long to resolve the dependencies.
 $(VENV)/.cli: pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install -c constraints.txt --upgrade pip
