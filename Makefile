@@ -15,9 +15,9 @@ VLLM_STAMP := $(firstword $(VLLM_STAMPS))
 vllm_python = PACELINE_TRY_VLLM=$(1) .venv-vllm-$(1)/bin/python
 VLLM_PYTHON := $(call vllm_python,$(firstword $(VLLM)))
 SITE_PACKAGES := -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])'
-SPECULATORS := speculators==0.9.0 hs-connectors==0.9.0 datasets==5.2.0 pandas==3.1.1 pyarrow==26.0.1 dill==0.4.1 \
-  multiprocess==0.70.19 xxhash==4.1.0 loguru==0.7.3 pydantic-settings==2.16.3 python-dateutil==4.0.0 pytz==2026.6
-SITE := zensical==0.1.6 zensical-ui==0.0.45 mmdr==0.4.0
+SPECULATORS := speculators==0.9.0 hs-connectors==0.9.0 datasets==5.3.0 pandas==3.1.2 pyarrow==27.0.0 dill==0.4.1 \
+  multiprocess==0.70.19 xxhash==4.1.0 loguru==0.8.0 pydantic-settings==2.16.3 python-dateutil==4.0.0 pytz==2026.6
+SITE := zensical==0.1.9 zensical-ui==0.0.48 mmdr==0.4.0
 TESTERS := $(shell grep -E '^(grpcio-tools|hatchling|hypothesis|openai|pytest[a-z-]*|scipy)==' constraints.txt)
 # Three processes keep two cores busy: end-to-end tests spend much of their time waiting.
 PARALLEL ?= -n 3 --dist loadgroup --no-loadscope-reorder
@@ -29,6 +29,8 @@ TOOLS_grpcurl := grpcurl
 TOOLS_jaeger := jaeger-all-in-one=1.31
 TOOLS_llama := llama.cpp=9222
 TOOLS_node := nodejs=26
+# Aider runs on no later Python.
+TOOLS_aider-python := python=3.12
 TOOLS_ollama := "ollama=0.24=cpu*"
 # The coding agents among the names that `make clients ONLY=...` accepts.
 AGENTS := codex opencode qwen-code aider
@@ -239,7 +241,7 @@ tools: .tools/helm .tools/fleet .tools/buildx ## Install Helm, a Kubernetes cont
 
 # Prerequisites of the targets above.
 
-$(VENV)/.cli: pyproject.toml constraints.txt
+$(VENV)/.cli: pyproject.toml constraints.txt | python
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install -c constraints.txt --upgrade pip
 	$(PIP_INSTALL) -e '.[cli]'
@@ -255,7 +257,10 @@ $(STAMP): $(VENV)/.server
 	$(BIN)/python -m compileall -qq -j 0 "$$($(BIN)/python $(SITE_PACKAGES))" || true
 	touch $@
 
-kernels:
+python:
+	@$(PYTHON) -c '' || { echo "Paceline needs Python $$(cat .python-version). Install it, or set PYTHON to its path."; exit 1; }
+
+kernels: python
 	PYTHONPATH=services nice $(PYTHON) -m paceline.engine.backends.cpu.compilation
 
 # Not through the `paceline` script, which pip may be replacing.
@@ -306,10 +311,10 @@ $(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt te
 	  || { rm -rf $@; echo "Could not install $(TOOLS_$*) with micromamba; tests that need it will be skipped"; }
 
 # Install scripts are off because they would start an agent outside the test's network namespace.
-.tools/agents/.installed: tests/acceptance/agents/package.json tests/acceptance/agents/requirements.txt | .tools/node
+.tools/agents/.installed: tests/acceptance/agents/package.json tests/acceptance/agents/requirements.txt | .tools/node .tools/aider-python
 	mkdir -p $(@D)
 	cp tests/acceptance/agents/package.json $(@D)
 	PATH="$(CURDIR)/.tools/node/bin:$$PATH" npm install --prefix $(@D) --ignore-scripts --no-audit --no-fund
-	test -x $(@D)/aider/bin/python || $(PYTHON) -m venv $(@D)/aider
+	test -x $(@D)/aider/bin/python || .tools/aider-python/bin/python -m venv $(@D)/aider
 	$(@D)/aider/bin/python -m pip install --progress-bar off -q -r tests/acceptance/agents/requirements.txt
 	touch $@

@@ -2,9 +2,9 @@
 # docker-bake.hcl builds them all, by default for both architectures, with their SBOMs.
 #   docker build --file deploy/docker/Dockerfile --target draft --build-arg DEVICE=cuda .
 
-# Both need Python 3.11 and the same C library. The builder also needs pip and a C++ compiler.
-ARG PYTHON_IMAGE=docker.io/library/python:3.11.13-slim-bookworm
-ARG BUILDER_IMAGE=docker.io/library/python:3.11.13-bookworm
+# Both need Python 3.14 and the same C library. The builder also needs pip and a C++ compiler.
+ARG PYTHON_IMAGE=docker.io/library/python:3.14.8-slim-bookworm
+ARG BUILDER_IMAGE=docker.io/library/python:3.14.8-bookworm
 ARG VLLM_IMAGE=docker.io/vllm/vllm-openai:v0.35.0
 
 FROM ${PYTHON_IMAGE} AS python
@@ -84,7 +84,7 @@ RUN if [ "$DEVICE" = cpu ]; then set -- --no-deps $TORCH_CPU_SOURCE; fi \
     && pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$@" torch
 COPY --from=wheel /wheel /wheel
 RUN pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$(echo /wheel/*.whl)[verifier,draft,cli]" \
-    && ln -s /opt/venv/lib/python3.11/site-packages/paceline/drafters/shipped /opt/paceline/drafters \
+    && ln -s /opt/venv/lib/python3.14/site-packages/paceline/drafters/shipped /opt/paceline/drafters \
     && install --directory --owner 10001 --group 10001 /models
 # GKE mounts the driver in this folder without registering it with the dynamic linker.
 ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility LD_LIBRARY_PATH=/usr/local/nvidia/lib64

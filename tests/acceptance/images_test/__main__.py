@@ -63,10 +63,13 @@ def build(folder: Path, arguments: Namespace, stack: ExitStack) -> dict[str, Ima
     builder, settings = stack.enter_context(closing(Builder(folder))), pip_settings()
     torch_folder = arguments.torch_wheels or local_torch_folder(settings)
     options = builder.package_sources(settings, torch_folder)
-    if torch_folder:
+    if arguments.cuda:
+        print("the workers have PyPI's CUDA build of torch, and run it on the CPU")
+        options.append("--build-arg=DEVICE=cuda")
+    elif torch_folder:
         print("stand-in for PyTorch's index: a local wheel of the CPU build")
     if not arguments.pull:
-        print(f"stand-in for the Python base images: Debian {DEBIAN_RELEASE} from debootstrap, with Debian's Python")
+        print(f"stand-in for the Python base images: Debian {DEBIAN_RELEASE} from debootstrap, with this Python")
         options += builder.stand_in_bases(arguments.debian_mirror)
     images = builder.images(options)
     for service, image in images.items():
@@ -117,6 +120,7 @@ def main() -> int:
         metavar="FOLDER",
         help="folder with the CPU build of torch (default: one of pip's find-links, or else PyTorch's index)",
     )
+    options.add_argument("--cuda", action="store_true", help="build with PyPI's torch instead of the CPU build")
     options.add_argument("--keep", type=Path, metavar="FOLDER", help="keep logs and layers here, and reuse the layers")
     with benchmark_run(options) as arguments, ExitStack() as stack:
         require_programs()

@@ -1,4 +1,4 @@
-"""Builds the CPU images from the Dockerfile with buildah, in a store of their own."""
+"""Builds the images from the Dockerfile with buildah, in a store of their own."""
 
 from __future__ import annotations
 
@@ -49,9 +49,10 @@ def pip_settings() -> dict[str, str]:
 
 
 def local_torch_folder(settings: Mapping[str, str]) -> Path | None:
-    """Return the first folder of pip's ``find-links`` that has a CPU build of torch."""
+    """Return the first folder of pip's ``find-links`` that has a CPU build of torch for this Python."""
+    wheels = f"torch-*+cpu-cp{sys.version_info.major}{sys.version_info.minor}-*.whl"
     folders = (Path(link.removeprefix("file://")) for link in settings.get("find-links", "").split())
-    return next((folder for folder in folders if any(folder.glob("torch-*+cpu-*.whl"))), None)
+    return next((folder for folder in folders if any(folder.glob(wheels))), None)
 
 
 class Builder:
@@ -62,7 +63,9 @@ class Builder:
         self._buildah = ("buildah", f"--root={folder}/layers", f"--runroot={folder}/run")
 
     def stand_in_bases(self, mirror: str | None) -> list[str]:
-        """Make base images from Debian's packages. Returns the build options that select them."""
+        """Make base images from Debian's packages and this Python. Returns the build options that select them."""
+        if sys.base_prefix == "/usr":
+            raise ToolError("The stand-ins cannot copy the system's Python. Use one in its own folder, or pass --pull.")
         context = self._folder / "bases"
         if not (context / "debian").exists():
             log_elapsed("running debootstrap")
@@ -70,6 +73,8 @@ class Builder:
             context.mkdir()
             self._run("debootstrap", "--variant=minbase", DEBIAN_RELEASE, context / "partial", *filter(None, [mirror]))
             shutil.rmtree(context / "partial/var/cache/apt")
+            installed = shutil.ignore_patterns("site-packages", "pip", "pip3*")  # ensurepip writes them for the image
+            shutil.copytree(sys.base_prefix, context / "python", symlinks=True, ignore=installed)
             (context / "partial").rename(context / "debian")
         return [
             f"--build-arg={argument}={self._build(BASES, stage, context)}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import subprocess
 from contextlib import ExitStack
@@ -11,7 +10,6 @@ from tests.deploy.control_plane import IPV4
 from tests.waiting import PATIENCE_S
 
 NODE_ADDRESS = f"{IPV4}1"
-_CLONE_NEWNET = 0x40000000
 
 
 class PodNetwork:
@@ -22,8 +20,7 @@ class PodNetwork:
         descriptor = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         stack.callback(os.close, descriptor)
         self.outside = f"/proc/{os.getpid()}/fd/{descriptor}"  # the namespace that the run started in
-        if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):  # os.unshare needs Python 3.12
-            raise OSError(ctypes.get_errno(), "cannot create a network namespace")
+        os.unshare(os.CLONE_NEWNET)
         _ip("link set lo up")
         _ip("link add pods address 02:00:00:00:00:01 up type bridge")  # by default the address changes with the ports
         _ip(f"address add {NODE_ADDRESS}/24 dev pods")

@@ -83,9 +83,8 @@ def line(check: Check, *, color: bool) -> str:
 
 
 def check_python() -> Iterator[Check]:
-    ok = sys.version_info >= (3, 11)
-    hint = "" if ok else "make a virtual environment with Python 3.11 or newer"
-    yield Check(Severity.OK if ok else Severity.FAIL, "Python", sys.version.split()[0], hint)
+    """Report the version. pip has already refused one that is too old."""
+    yield Check(Severity.OK, "Python", sys.version.split()[0])
 
 
 _NOT_IN_ALL = {"bench", "dev", "eval", "vllm"}  # extras that serving does not need
