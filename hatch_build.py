@@ -8,8 +8,6 @@ kernels are built on first use.
 reuses the libraries, which lets the Dockerfile cache them in a layer.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import platform

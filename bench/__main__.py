@@ -1,7 +1,5 @@
 """``python -m bench NAME [OPTIONS]`` starts one run, and ``python -m bench all [OPTIONS]`` every self-contained one."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import subprocess

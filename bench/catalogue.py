@@ -1,7 +1,5 @@
 """Every benchmark and acceptance run, by the name that ``python -m bench`` and the stored reports use."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Shared pytest setup that makes tests independent of the machine and of how pytest was started."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

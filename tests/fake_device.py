@@ -6,8 +6,6 @@ share one device, except for CPU scalars, and an index is on the CPU or on the i
 It also records the operations at which CUDA makes the host wait for the device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 

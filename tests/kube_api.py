@@ -3,8 +3,6 @@
 ``tests/deploy/test_kubernetes.py`` runs the same clients against a real API server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Reads the packed paths and columns that the services only pass on."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from itertools import accumulate, pairwise

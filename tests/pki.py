@@ -1,7 +1,5 @@
 """A certificate authority for tests that writes certificates in cert-manager's layout."""
 
-from __future__ import annotations
-
 import ipaddress
 import ssl
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Replicated Redis deployments of real servers, and the ways in which their primary fails over."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Real Redis servers for tests. Outside CI, the tests are skipped if no server is installed."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Handles signals that pytest inherits as ignored: SIGHUP under nohup, and SIGINT in a shell's background jobs."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Sequence

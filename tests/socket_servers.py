@@ -1,7 +1,5 @@
 """Raw socket servers and a certificate, for testing clients."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import ipaddress

@@ -5,8 +5,6 @@ all of it is its base image. ``--sbom`` also writes each package list as Cyclone
 SBOM that includes the base image.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from importlib import metadata

@@ -3,8 +3,6 @@
 The extras `bench` and `dev` are omitted, because users do not install them, and so is `vllm`, which `make vllm` tests.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -4,8 +4,6 @@ Use a freshly started cluster with SmolLM3-3B on an idle machine: the screenshot
 repeated question would be drafted from its earlier answer.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from pathlib import Path

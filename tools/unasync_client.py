@@ -1,7 +1,5 @@
 """Generate the SDK's blocking client from its asyncio client."""
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

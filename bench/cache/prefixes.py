@@ -16,8 +16,6 @@ Bars:
 Ratios get a confidence interval from five requests on. Short prompts raise them, because fixed costs weigh more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

@@ -10,8 +10,6 @@ Bars:
 - Neither process's resident set ever exceeds 300 MB.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -6,8 +6,6 @@
 Each result is one line of JSON. A process exits when its standard input closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -5,8 +5,6 @@ loading a prompt takes twice as long as computing it did just before. The cache 
 block of the first prompt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping, Sequence

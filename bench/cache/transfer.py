@@ -10,8 +10,6 @@ Bars:
 - A lookup takes at most 2 round trips and 5 ms of CPU time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -17,8 +17,6 @@ or beyond the limit is measured again in new processes, and two of three trials 
 To see the alarm, apply a patch of bench/compare/planted to a scratch clone with `git apply`. Each costs 10 %.
 """
 
-from __future__ import annotations
-
 import sys
 from argparse import ArgumentParser
 

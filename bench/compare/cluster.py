@@ -1,7 +1,5 @@
 """A checkout's cluster, with clients that stay connected between samples."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 It runs on the source of every compared commit, so it may use only interfaces that the release has too.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

@@ -1,7 +1,5 @@
 """Runs ``kernel_worker`` on a checkout's kernels."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The wall time of whole chat requests to the demo model, streamed over HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """The router's cost per streamed token, in front of a fake model."""
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Samples several versions in turn, and judges the ratios of their times."""
 
-from __future__ import annotations
-
 import itertools
 import statistics
 import time

@@ -1,7 +1,5 @@
 """The commits that the working tree is compared with."""
 
-from __future__ import annotations
-
 from argparse import ArgumentTypeError
 
 from bench.lib import checkout

@@ -1,7 +1,5 @@
 """The floor of a step's time on this machine: its matmuls plus one read of the KV cache that it attends to."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

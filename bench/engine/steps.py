@@ -17,8 +17,6 @@ Bars (the scalar variant exists only for comparison and has none):
   sessions, and 1.3 times for many sessions at context 2048.
 """
 
-from __future__ import annotations
-
 import gc
 import statistics
 import sys

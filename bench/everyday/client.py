@@ -1,7 +1,5 @@
 """The client that times every server, from sending a chat request to the end of its stream."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Mapping

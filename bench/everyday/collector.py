@@ -4,8 +4,6 @@ One server runs at a time: several would not fit in memory, and even an idle one
 blocks of conversations, in alternating order, so that the machine's drift favours none.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack

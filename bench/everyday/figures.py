@@ -1,7 +1,5 @@
 """The figures that every comparison prints, paired by conversation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from bench.everyday.client import Sample

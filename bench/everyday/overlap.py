@@ -1,7 +1,5 @@
 """Finds conversations that resemble a prompt that a draft was trained or tuned on."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

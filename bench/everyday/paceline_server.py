@@ -1,7 +1,5 @@
 """Paceline as a user starts it, with ``paceline up``."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Runs cases on the everyday workload, and stores each one's report as soon as it ends."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Finished samples, one file each, so that a killed run continues where it stopped."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import asdict, dataclass
@@ -32,7 +30,7 @@ class SampleStore:
     def get(self, side: Side, conversation: Conversation) -> Sample | None:
         try:
             return Sample(**json.loads(self._path(side, conversation).read_bytes()))
-        except (FileNotFoundError, ValueError, TypeError):  # a damaged sample is measured again
+        except FileNotFoundError, ValueError, TypeError:  # a damaged sample is measured again
             return None
 
     def put(self, side: Side, conversation: Conversation, sample: Sample) -> None:

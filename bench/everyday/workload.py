@@ -1,7 +1,5 @@
 """The conversations, all model-written."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import cycle
 from pathlib import Path

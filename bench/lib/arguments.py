@@ -1,7 +1,5 @@
 """Command-line options and prompts that the benchmarks share."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass

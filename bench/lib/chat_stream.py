@@ -1,7 +1,5 @@
 """Reads a streamed chat completion from any OpenAI-compatible server."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncGenerator, Mapping
 from typing import Any
@@ -13,7 +11,7 @@ CHAT_ROUTE = "/v1/chat/completions"
 
 async def stream_chat(
     http: httpx.AsyncClient, body: Mapping[str, object], route: str = CHAT_ROUTE
-) -> AsyncGenerator[Any, None]:
+) -> AsyncGenerator[Any]:
     """Yield the chunks, including one with the usage. Raises RuntimeError unless the response is complete."""
     streamed = {"stream": True, "stream_options": {"include_usage": True}, **body}
     async with http.stream("POST", route, json=streamed) as response:

@@ -1,7 +1,5 @@
 """Runs ``paceline up`` from this checkout or from a checkout of another commit."""
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Lets a long run go on after one of its measurements has failed."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager

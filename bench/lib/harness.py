@@ -1,7 +1,5 @@
 """A benchmark cluster without a frontend: workers run as subprocesses, and the router runs in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

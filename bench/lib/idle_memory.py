@@ -1,7 +1,5 @@
 """The memory of a running cluster, and how much of its verifier's is not weights."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A check that requests under KV cache pressure leak nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

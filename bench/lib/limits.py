@@ -1,7 +1,5 @@
 """Finds a figure's regression limit in ``bench/limits.yaml``, by the report, the figure's label and the processor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Describes the machine and the commit for a report's header, and selects kernel variants."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess
@@ -83,6 +81,6 @@ def git(*arguments: str) -> str | None:
         result = subprocess.run(
             ["git", *arguments], cwd=ROOT, capture_output=True, text=True, timeout=_GIT_TIMEOUT_S, check=True
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return result.stdout.strip()

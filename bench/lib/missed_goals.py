@@ -1,7 +1,5 @@
 """Lists the goals that the stored reports missed."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An OTLP/gRPC collector in this process, which stores the spans that it receives as plain values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Simple pictures whose content is known."""
 
-from __future__ import annotations
-
 import base64
 import io
 import struct

@@ -1,7 +1,5 @@
 """A bounded wait for conditions that have no event to await."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

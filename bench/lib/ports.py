@@ -5,8 +5,6 @@ any other socket, even to an outgoing connection. These ports lie below Linux's 
 of Ray's workers.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 from collections.abc import Sequence

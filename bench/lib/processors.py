@@ -1,7 +1,5 @@
 """The names under which reports, limits and docs know a processor."""
 
-from __future__ import annotations
-
 _NAMES = {
     "6 85 4": "Intel Skylake",
     "6 106 6": "Intel Ice Lake",

@@ -1,15 +1,11 @@
 """Progress lines on standard error. A live bar would need a thread, which disturbs timings on a small machine."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 Step = Callable[[], None]
-T = TypeVar("T")
 LINE_INTERVAL_S = 10.0
 _STARTED_AT = time.monotonic()
 
@@ -39,7 +35,7 @@ def progress(label: str, total: int, clock: Callable[[], float] = time.monotonic
     yield step
 
 
-def track(items: Collection[T], label: str) -> Iterator[T]:
+def track[T](items: Collection[T], label: str) -> Iterator[T]:
     """Iterate over ``items`` and report progress."""
     with progress(label, len(items)) as step:
         for item in items:

@@ -3,8 +3,6 @@
 The Gemma file is a third party's copy, so Paceline never offers it to users, and its wheels are never installed.
 """
 
-from __future__ import annotations
-
 import sys
 import zipfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The layout and server options of a new local Redis Cluster."""
 
-from __future__ import annotations
-
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS
 
 NUM_SHARDS = 3

@@ -1,7 +1,5 @@
 """Generation with transformers, as the correctness reference and the speed baseline."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any

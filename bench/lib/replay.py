@@ -1,7 +1,5 @@
 """Repeats the steps of a served request on a standalone engine, to measure the overhead of serving."""
 
-from __future__ import annotations
-
 import os
 import time
 from itertools import pairwise

@@ -6,8 +6,6 @@
 With ``--report``, the output also goes to ``bench/results``, where it replaces that run's previous report.
 """
 
-from __future__ import annotations
-
 import io
 import sys
 from argparse import ArgumentParser, Namespace

@@ -1,7 +1,5 @@
 """CPU time and memory of whole processes. ``bench.lib.usage`` breaks CPU time down by thread."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass

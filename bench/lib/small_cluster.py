@@ -1,7 +1,5 @@
 """A verifier, a draft worker and a router with both frontends, all in this process and connected by real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Sequence

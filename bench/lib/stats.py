@@ -1,20 +1,15 @@
 """Statistics of paired timings: medians, pairwise ratios and 95 % intervals, and the bars that judge them."""
 
-from __future__ import annotations
-
 import math
 import operator
 import statistics
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from scipy import stats as scipy_stats
 
 from bench.lib import limits
-
-T = TypeVar("T")
 
 MIN_REPEATS = 5
 BOUNDS: dict[str, Callable[[float, float], bool]] = {"at most": operator.le, "at least": operator.ge}
@@ -62,7 +57,7 @@ def median(values: Sequence[float]) -> Interval | float | None:
     return Interval(middle, ordered[rank - 1], ordered[-rank]) if rank else middle
 
 
-def alternating(turn: int, sides: Iterable[T]) -> list[T]:
+def alternating[T](turn: int, sides: Iterable[T]) -> list[T]:
     """Reverse the order on odd turns, so that drift and warm caches favour no side."""
     return list(sides)[:: -1 if turn % 2 else 1]
 

@@ -3,8 +3,6 @@
 pip would build all of that package, against a CUDA build of torch. Only its suffix tree is needed, which is plain C++.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 import sysconfig

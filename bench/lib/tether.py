@@ -1,7 +1,5 @@
 """Ends a server with the benchmark, so that a killed run leaves none to hold memory and disturb the next."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Agents' conversations, from .jsonl.gz files with {"messages": [{"role", "content"}, …]} on each line."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from argparse import ArgumentParser

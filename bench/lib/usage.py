@@ -1,7 +1,5 @@
 """Per-thread CPU time and context switches of processes, read from Linux's ``/proc``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """``bench native_peers`` runs the everyday workload, unless a flag selects plain decoding and prefill."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """One case: a cluster that runs throughout, and one peer process at a time, since they would not all fit in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Paired measurements of Paceline and one setting of a peer. Each returns our speed as a multiple of the peer's."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Mapping, Sequence
 from itertools import takewhile

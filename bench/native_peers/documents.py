@@ -1,7 +1,5 @@
 """Questions about a document of a given length: prose and code from the Python reference that ships with Python."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 from pydoc_data.topics import topics

@@ -7,8 +7,6 @@ llama.cpp's setting is chosen on other texts. The bar: the median ratio of outpu
 llama.cpp is built for this processor on first use, unless the variable LLAMA_SERVER names a llama-server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

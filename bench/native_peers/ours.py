@@ -1,7 +1,5 @@
 """Paceline's side of a case."""
 
-from __future__ import annotations
-
 import secrets
 import statistics
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """What the comparison needs of another engine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

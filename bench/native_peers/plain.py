@@ -20,8 +20,6 @@ The cases 16bit, 8bit and 4bit run --model; at 8 and 4 bits, Paceline and llama.
 --report stores one file per case.
 """
 
-from __future__ import annotations
-
 import asyncio
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Selects a peer's settings. They are then measured on other prompts, since the best of noisy rates is biased up."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass

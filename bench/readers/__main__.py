@@ -6,8 +6,6 @@ Bars:
   - Ten times the prompts take at most 12 times the CPU time to read, and at most 1.05 times the peak memory.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import subprocess

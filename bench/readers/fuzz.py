@@ -1,7 +1,5 @@
 """Feeds the readers seeded mutations of valid files. A reader may accept an input or raise InvalidRequest."""
 
-from __future__ import annotations
-
 import json
 import logging
 import random

@@ -1,7 +1,5 @@
 """Inputs past each documented limit, and the time that the command takes to refuse them under a memory cap."""
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

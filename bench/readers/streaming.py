@@ -1,7 +1,5 @@
 """Reads a prompts file in a fresh process, and prints the count, the CPU time and the peak memory as JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

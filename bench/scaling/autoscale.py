@@ -27,8 +27,6 @@ Bars:
 --quick uses one seed and no rival autoscaler.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from concurrent.futures import ProcessPoolExecutor

@@ -4,8 +4,6 @@ That benchmark limits the HPA to Paceline's cost, which often leaves only settin
 This one shows what an operator gets who pays more. It has no bar. --quick uses one seed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor

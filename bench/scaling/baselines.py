@@ -1,7 +1,5 @@
 """Models of commonly used autoscalers, as scalers for the simulator."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

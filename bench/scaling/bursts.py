@@ -1,7 +1,5 @@
 """Generated on/off traffic: short bursts with gaps of minutes, over a light background load."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

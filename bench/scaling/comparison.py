@@ -12,8 +12,6 @@ With "targets off", it holds nothing and places requests by sessions and cached 
 - "from one verifier": Paceline without the initial pool, which it would otherwise keep for the first burst.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """The scenarios on which autoscalers are compared."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -16,8 +16,6 @@ Bars:
 - demo: they are within 20 %.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import sys

@@ -18,8 +18,6 @@ exporter  Routers export to a collector that is dead, is slow, refuses or return
           Bars: at most 1.02 times the latency with a working collector; spans beyond the queue are counted as lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

@@ -1,7 +1,5 @@
 """Serves streams while the audit log's disk fails. ``bench audit`` runs it in a mount namespace of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import subprocess

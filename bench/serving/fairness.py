@@ -23,8 +23,6 @@ Bars, for each kind:
   - The light tenant's 99th-percentile gap between tokens is at most 3 times that when alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

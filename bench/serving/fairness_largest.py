@@ -1,7 +1,5 @@
 """The ``largest`` case of ``bench fairness``: a light tenant's token gaps while another sends the largest requests."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

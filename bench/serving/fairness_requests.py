@@ -3,8 +3,6 @@
 Sizes come from the server's own limits. Prompts are random, so that the prefix cache saves no work.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

@@ -3,8 +3,6 @@
 Each run downloads the committed code's packages and the demo model, so the figures include the network.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import statistics

@@ -4,8 +4,6 @@ The model is fake and takes no time, so the router is the bottleneck. Batches of
 `store`, in turns. Then 100,000 responses of up to 16 KB are stored, which is several times what the store holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

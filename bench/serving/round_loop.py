@@ -1,7 +1,5 @@
 """Drives the router's sans-I/O core with stub workers that respond at once, to produce sample rounds for observers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.router.rounds.actions import RoundObserver

@@ -4,8 +4,6 @@ Paceline runs as `paceline serve` starts it, and is timed by a client over HTTP.
 bfloat16, with its Pillow processor. The sides take turns. Each picture is new to both, after one that warms them up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

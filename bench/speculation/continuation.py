@@ -10,8 +10,6 @@ Its prompt is already in the prefix cache. The bars, relative to plain decoding:
 - No token may differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """The bar that speculative outputs equal those of plain decoding."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

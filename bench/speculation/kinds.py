@@ -5,8 +5,6 @@ the prompts are our own, eight of each kind, and are sampled as the model recomm
 first turns in that file, are decoded greedily, and leave out those that resemble the draft's training text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import statistics

@@ -1,7 +1,5 @@
 """``lookup_replay.py DATA MIN_CHANCE`` drafts recorded answers with the lookups of whichever release is on the path."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -8,8 +8,6 @@ Bars, for geometric means: 1.08 times the tokens per step of 0.5.0 and 1.03 time
 time per output token than 0.5.0, without messaging and tokenising; and at most 100 bytes per token of a full history.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

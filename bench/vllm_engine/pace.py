@@ -12,8 +12,6 @@ Bars: the share is at least 0.97 with an H100's step times, also with equal chun
 most streams, the engine's process takes at most 1.25 times the CPU time per step of vLLM's. All return the same text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

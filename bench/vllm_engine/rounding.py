@@ -1,7 +1,5 @@
 """Judges whether a token is the target's own sample up to rounding, from another engine's top logprobs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -5,8 +5,6 @@ the forward pass, which is one graph. Each of them is charged a launch instead. 
 caches cold, so the result errs on the high side.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

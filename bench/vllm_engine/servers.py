@@ -1,7 +1,5 @@
 """Starts `vllm serve`, and times any OpenAI-compatible server with one client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

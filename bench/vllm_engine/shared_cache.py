@@ -14,8 +14,6 @@ KV entries is timed.
 Bars: at most 1.2 times the prefill of an unlimited cache, and at least 0.95 of the throughput without tiers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

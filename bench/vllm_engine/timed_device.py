@@ -1,7 +1,5 @@
 """A simulated GPU: a queue of timed steps, and a model whose next token is a hash of its text."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from enum import IntEnum

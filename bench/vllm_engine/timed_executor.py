@@ -1,7 +1,5 @@
 """A vLLM executor whose steps run on ``timed_device``. The real worker only describes the model's KV cache."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

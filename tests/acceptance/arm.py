@@ -6,8 +6,6 @@ and emulated by qemu. This needs g++-aarch64-linux-gnu and qemu-user. The cases 
 The bar: no byte differs.
 """
 
-from __future__ import annotations
-
 import sys
 
 from bench.lib import stats

@@ -9,8 +9,6 @@ The bars:
 - the draft pool shrinks to zero while speculation does not pay off, and comes back afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

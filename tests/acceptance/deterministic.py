@@ -7,8 +7,6 @@ The bar: in deterministic mode, no token differs from the first setting's. Non-d
 any number of rows, also runs, to show how many of its tokens differ and how much faster it is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

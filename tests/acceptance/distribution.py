@@ -16,8 +16,6 @@ of the draws, so it plants four times the bias.
 Both sides use the server's logits processors, which tests/unit checks against an independent reference.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import os

@@ -18,8 +18,6 @@ rule    The drift rule of deploy/guardrails.yaml, on generated traffic (see drif
 In the first three parts, a repeated prompt must always get the same tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -5,8 +5,6 @@ between requests of a kind, with a response's length, and between stretches of o
 arrive in short runs. The mean is near the 44 % that the shipped drafter has on the benchmark prompts.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

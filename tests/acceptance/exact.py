@@ -8,8 +8,6 @@
 Every drafter must have some of its tokens accepted, because the comparison would otherwise not involve it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

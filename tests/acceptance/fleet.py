@@ -13,8 +13,6 @@ The bars:
   internal ports on loopback are not probed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -7,8 +7,6 @@ runs this in it.
 The bar: in float32, no output differs by more than 1e-3 of the largest magnitude.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from dataclasses import replace

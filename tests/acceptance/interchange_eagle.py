@@ -1,7 +1,5 @@
 """The EAGLE-3 part of ``bench interchange``: compares each drafting step with ``speculators``' training pass."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Loads an exported drafter with the ``speculators`` package, and compares that model's outputs with ours."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from pathlib import Path

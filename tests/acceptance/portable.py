@@ -7,8 +7,6 @@ a difference in rounding is unlikely to stay hidden in a long response.
 The bar: no token differs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -16,8 +16,6 @@ The bars:
 - no response is lost or differs from the baseline, and no log contains the password.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -9,8 +9,6 @@ The bars:
 - no response is lost: each is complete, or refused with the status 429 and `Retry-After`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Progress lines for asynchronous work that has no items to count with ``bench.lib.progress``."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

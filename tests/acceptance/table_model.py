@@ -4,8 +4,6 @@ The model has so few tokens that every possible response can be enumerated, whic
 committed tokens must follow. ``bench distribution`` compares the two.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -8,8 +8,6 @@ The bar: every kernel variant that this machine can run loads from the wheel and
 checkout's, the best variant generates the same tokens as the checkout, and nothing is compiled.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

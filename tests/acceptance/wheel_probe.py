@@ -3,8 +3,6 @@
 wheel.py runs this file by path. It imports only Paceline, so that it also works with an installed wheel.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

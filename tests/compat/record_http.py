@@ -7,8 +7,6 @@ To record a release, run this file from the root of its unpacked source:
 Never edit or regenerate an existing recording.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

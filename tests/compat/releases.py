@@ -1,7 +1,5 @@
 """Unpacks released source from the git history."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Commands and options of released versions still run, warn in one line, and stay out of the help."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Deprecated configuration keys and environment variables give the right value and warn once."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Files written by the releases still open, and newer format versions are refused. See formats/README.md."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

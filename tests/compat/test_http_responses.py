@@ -1,7 +1,5 @@
 """HTTP responses still have every JSON key that a release returned. ``record_http.py`` made the recordings."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

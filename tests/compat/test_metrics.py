@@ -1,7 +1,5 @@
 """Every released Prometheus metric appears in the text that the services render."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from unittest.mock import Mock

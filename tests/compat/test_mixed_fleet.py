@@ -1,7 +1,5 @@
 """Routers and workers of recent releases serve with today's, as real processes, and the text does not change."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The old names of the verifier work with one warning, and workers of an old protocol are refused."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 import re

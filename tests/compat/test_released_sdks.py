@@ -1,7 +1,5 @@
 """The SDK of each release, with that release's stubs, generates against today's server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

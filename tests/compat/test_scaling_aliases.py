@@ -1,7 +1,5 @@
 """Deprecated keys of the autoscaler and of simulator scenarios give the right value and warn once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """SDK names and arguments of release 6cae906 keep working, each with one DeprecationWarning."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from dataclasses import replace
 

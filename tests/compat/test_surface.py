@@ -1,7 +1,5 @@
 """Every public name of every release still works. `python -m tools.compat.record` wrote the files in surface/."""
 
-from __future__ import annotations
-
 import dataclasses
 import importlib
 import inspect

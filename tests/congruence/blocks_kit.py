@@ -1,7 +1,5 @@
 """Random GGUF blocks, and matrices that hold them."""
 
-from __future__ import annotations
-
 import math
 import random
 

@@ -1,7 +1,5 @@
 """Tiny, randomly initialised models of several architectures, and helpers that build step plans for them."""
 
-from __future__ import annotations
-
 import copy
 import os
 import shutil

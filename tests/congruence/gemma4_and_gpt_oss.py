@@ -1,7 +1,5 @@
 """Tiny Gemma 4 and gpt-oss models, saved as their publishers save them."""
 
-from __future__ import annotations
-
 import json
 
 import torch

@@ -1,7 +1,5 @@
 """Runs one request round by round on a verifier and a drafter with fake engines, without the services."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 

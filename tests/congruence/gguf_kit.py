@@ -1,7 +1,5 @@
 """Writes transformers models as GGUF files, the way llama.cpp's converter does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tiny models with recurrent layers, saved as their publishers save them, and Qwen's MTP head in plain torch."""
 
-from __future__ import annotations
-
 import copy
 
 import torch

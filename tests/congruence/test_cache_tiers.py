@@ -1,7 +1,5 @@
 """A verifier uses the configured prefix cache tiers, and `paceline status` reports them."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Captured completions match the served ones, and captured hidden states match transformers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -3,8 +3,6 @@
 The templates were written for these tests and use the constructs of the ten most used model families.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The continuation drafter in a cluster: a repeated output takes fewer rounds and has the same tokens."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

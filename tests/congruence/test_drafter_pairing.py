@@ -1,7 +1,5 @@
 """Drafters pair with targets by vocabulary and draft by default; otherwise the reason is reported."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Batch invariance: a token's logits are bitwise independent of the rest of the batch and of prefill chunking."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

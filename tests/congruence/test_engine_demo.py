@@ -1,7 +1,5 @@
 """Batch invariance and a sanity check on the demo model's real weights."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from paceline.engine.assembly import EngineSpec, load_engine

@@ -1,7 +1,5 @@
 """An engine never mixes devices. A simulated second device checks this on machines without a GPU."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Context features are stored with the KV pages, so they are shared, rolled back and evicted with them."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """GGUF and pickled checkpoints either load as exactly the model that was written, or are rejected."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import partial

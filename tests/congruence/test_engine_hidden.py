@@ -1,7 +1,5 @@
 """A step returns the same hidden states as transformers, and requesting them changes nothing else."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The engine's logits and greedy outputs match Hugging Face transformers."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

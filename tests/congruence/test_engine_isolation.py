@@ -1,7 +1,5 @@
 """Fault isolation: when one session in a step fails, the others' results and KV cache stay bitwise unchanged."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """KV blocks loaded from another engine give bitwise the same logits and context features as recomputing them."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from paceline.engine.kv_cache.blocks import Blocks

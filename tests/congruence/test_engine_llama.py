@@ -1,7 +1,5 @@
 """The built-in Llama implementation is bitwise identical to the one in transformers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

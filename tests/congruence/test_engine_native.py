@@ -1,7 +1,5 @@
 """The CPU kernels match torch and are batch-invariant."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A prefix cache hit gives bitwise the same logits as computing the whole prompt."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import settings

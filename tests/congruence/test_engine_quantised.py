@@ -1,7 +1,5 @@
 """Quantised matmuls match the dequantised weights and are batch-invariant."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Loading checks every engine against reference logits from transformers, usually without importing transformers."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Every supported machine runs at least two, because one variant is scalar.
 """
 
-from __future__ import annotations
-
 import math
 
 import pytest

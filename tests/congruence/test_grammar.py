@@ -1,7 +1,5 @@
 """Speculation does not change grammar-constrained output, compared with plain decoding of the same model."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

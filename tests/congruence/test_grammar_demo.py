@@ -1,7 +1,5 @@
 """Grammars over a real vocabulary: the demo model's tokenizer."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

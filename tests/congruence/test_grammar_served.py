@@ -1,7 +1,5 @@
 """Structured output through the SDK and the HTTP API, on a real router, draft worker and verifier."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

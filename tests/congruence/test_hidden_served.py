@@ -3,8 +3,6 @@
 The drafters' weights are random, so their drafts are rejected, which is the harder case for losslessness.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

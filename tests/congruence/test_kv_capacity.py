@@ -1,7 +1,5 @@
 """KV capacity follows available memory: in a cgroup, in an engine and across a local cluster."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

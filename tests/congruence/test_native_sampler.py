@@ -1,7 +1,5 @@
 """The native sampler returns the same tokens as the torch sampler."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

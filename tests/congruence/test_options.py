@@ -1,7 +1,5 @@
 """Speculation does not change the output under any sampling option, compared with plain decoding."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from typing import Any

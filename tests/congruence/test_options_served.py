@@ -1,7 +1,5 @@
 """Sampling options sent through the SDK and the HTTP API give the same output as decoding the model directly."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 

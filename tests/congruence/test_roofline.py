@@ -1,7 +1,5 @@
 """The roofline measurements of `paceline doctor`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The torch and native samplers match a plain reference over each option's whole range, alone and combined."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A token takes the path in docs/design/token-path.md, and a round makes few calls."""
 
-from __future__ import annotations
-
 import re
 import sys
 import threading

@@ -3,8 +3,6 @@
 The templates were written for these tests and handle tools, calls and results like those of four model families.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tool calls in a cluster. The fake model calls a tool only when the grammar forces it to."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import product

@@ -1,7 +1,5 @@
 """Data-parallel training on two processes matches single-process training."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

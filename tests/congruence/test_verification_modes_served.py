@@ -1,7 +1,5 @@
 """Rejection mode and relaxed acceptance through both frontends, on a real router, draft worker and verifier."""
 
-from __future__ import annotations
-
 from paceline_client import Generation, Speculation
 
 from bench.lib.small_cluster import small_cluster

@@ -1,10 +1,8 @@
 """Every message type round-trips through protobuf, and invalid messages are rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import pytest
@@ -46,8 +44,6 @@ from paceline.types.workers import CacheTier, ComputeResources
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier
-
-Value = TypeVar("Value")
 
 names = st.text(max_size=12)
 u32, u64 = st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1)
@@ -249,7 +245,7 @@ PAIRS: list[Any] = [
 
 
 @pytest.mark.parametrize(("strategy", "encode", "decode"), PAIRS)
-def test_round_trip(
+def test_round_trip[Value](
     strategy: st.SearchStrategy[Value], encode: Callable[[Value], Message], decode: Callable[[Any], Value]
 ) -> None:
     @settings(max_examples=100)

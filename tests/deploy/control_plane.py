@@ -4,8 +4,6 @@ The API server rejects loopback endpoints, so this needs addresses in IPV4 or IP
 in a separate network namespace.
 """
 
-from __future__ import annotations
-
 import itertools
 import ssl
 import threading

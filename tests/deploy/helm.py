@@ -1,7 +1,5 @@
 """Helpers that render the chart with the real Helm."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

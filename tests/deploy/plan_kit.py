@@ -1,7 +1,5 @@
 """Runs ``paceline plan`` and the chart's `plan` containers against a mock hub, whose large models have no weights."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 Mount paths, service names and wildcard addresses are rewritten to stand in for the image and the network.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import re

@@ -1,7 +1,5 @@
 """Helm and llama.cpp accept what ``paceline advise --emit`` writes. `make parsers` installs both."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from dataclasses import replace

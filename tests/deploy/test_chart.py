@@ -1,7 +1,5 @@
 """The Helm chart renders valid objects, runs valid commands, and avoids the known pitfalls of other serving charts."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The commands of the compose file and of the chart, run as plain processes, serve a chat request."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Runs the guide's commands for a fleet in order, with free ports and the fake model, and traced through ``OTEL_*``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

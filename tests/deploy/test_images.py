@@ -1,7 +1,5 @@
 """The Dockerfile and the bake file agree with the package, the chart and the libraries in the images."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

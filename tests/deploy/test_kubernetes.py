@@ -1,7 +1,5 @@
 """``helm install``, ``test`` and ``upgrade`` against a real control plane, under client load."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """SIGTERM ends a container's command while it is still starting, although process 1 has no default action for it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """``serve deploy`` of the shipped configuration on three Ray nodes, all started on this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

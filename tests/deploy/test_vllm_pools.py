@@ -1,7 +1,5 @@
 """The chart gives a pool of vLLM verifiers what vLLM needs, and leaves native pools as they were."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Clusters that the end-to-end tests share, and a fixture that reports measurements without ``-s``."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A local cluster that tests on different event loops can share, with helpers that poll its routers' status."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -10,7 +8,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 from paceline.local.child import ChildState, Restart
@@ -29,8 +27,6 @@ PATIENT = (
 )
 """Settings that allow very long outputs, with deadlines so generous that only a kill loses a round."""
 KILLABLE = Restart(limit=50, backoff_s=0.1, backoff_max_s=0.5)
-
-T = TypeVar("T")
 
 
 class HostedCluster:
@@ -147,10 +143,10 @@ class HostedCluster:
 
         await until(idle, "no session to be left", self.log_tails)
 
-    def _run_blocking(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run_blocking[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(2 * PATIENCE_S)
 
-    async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def _run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
 
 

@@ -1,7 +1,5 @@
 """Helpers that run the ``paceline`` command in subprocesses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A real Prometheus that scrapes a test's services."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Helpers that record a streamed response's tokens and inter-chunk gaps while a fault is injected."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The advisor's HTML report in a real browser, opened as a file."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

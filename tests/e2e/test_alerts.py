@@ -3,8 +3,6 @@
 The rules' durations are cut to seconds. tests/unit/telemetry/alerts_fire.yaml tests the real ones on written series.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Invalid input over gRPC, HTTP or the CLI gets an error that names the field, and the cluster keeps serving."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

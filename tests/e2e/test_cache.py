@@ -1,7 +1,5 @@
 """Verifiers with a Redis cache tier: no Redis fault changes a token, and tenants share no KV blocks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 ``make chaos`` injects more kinds of fault, using a fake model.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

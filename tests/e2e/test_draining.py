@@ -3,8 +3,6 @@
 Clients do not notice a worker's exit. When a router exits, the SDK resumes and plain HTTP requests get an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

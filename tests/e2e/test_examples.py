@@ -1,7 +1,5 @@
 """The documentation's Python examples run against a cluster with the demo model, with only the addresses replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """With the demo model and two processes of each service, SIGKILL in mid-stream changes no token."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Across real processes, context features reach a hidden-state drafter, also after its worker is restarted."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

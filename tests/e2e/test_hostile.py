@@ -1,7 +1,5 @@
 """A thousand requests from ``bench hostile`` run beside valid canary requests on the shared cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

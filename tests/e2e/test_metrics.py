@@ -1,7 +1,5 @@
 """A cluster's Prometheus metrics agree with its responses, and fill the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

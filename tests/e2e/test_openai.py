@@ -1,7 +1,5 @@
 """The official OpenAI client against a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, Literal

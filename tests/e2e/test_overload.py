@@ -1,7 +1,5 @@
 """With all concurrency slots and the queue full, new requests are rejected at once and running ones are unaffected."""
 
-from __future__ import annotations
-
 import asyncio
 
 import httpx

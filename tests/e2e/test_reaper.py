@@ -3,8 +3,6 @@
 Open files identify the processes whose environment can no longer be read.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Other processes on the machine can neither call the workers nor, by killing Ray, break a request."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``paceline serve`` as a system service: its temporary folder is cleaned, and all its processes are signalled."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A request through real processes produces one trace that contains every token."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """``paceline up``: two clusters share a machine, work with the other commands, and leave no process behind."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The web page at ``/`` in a real browser, served by a router with scripted workers."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """How the web page shows a scripted model's answers: formatting, the two views, cut-off notes and untrusted text."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Builds the AMX kernels on the scalar model of their instructions (amx_model.h), so that they run on any processor."""
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Records kernel calls and their memory before and after, in the format that driver.cpp replays."""
 
-from __future__ import annotations
-
 import ctypes
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The recorded cases: every kernel in both dtypes, with shapes that are not multiples of the vector width."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass

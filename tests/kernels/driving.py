@@ -1,7 +1,5 @@
 """Builds and runs driver.cpp with one kernel variant, natively or under emulation."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -5,8 +5,6 @@
 The results come from this machine's portable variants, which must agree.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 

@@ -1,7 +1,5 @@
 """The portable kernels reproduce the recorded results bitwise, natively and on emulated Arm."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from pathlib import Path

@@ -11,8 +11,6 @@ A script is a text file of blocks. Each is a few commands, a line of four dashes
 ``pytest --rewrite`` regenerates the transcripts. Review the diff before committing it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

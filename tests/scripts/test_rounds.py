@@ -1,7 +1,5 @@
 """Runs the interaction scripts in ``tests/scripts/rounds`` against the router's round state machine."""
 
-from __future__ import annotations
-
 import shlex
 from array import array
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """A single-threaded cluster: the real router and worker cores, a simulated network and seeded faults."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

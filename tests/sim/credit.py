@@ -1,7 +1,5 @@
 """A verifier core that checks its use of credit against the tasks it received, and records whose drafts it verified."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from paceline.types.draft_tree import DraftTree, Trees

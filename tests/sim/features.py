@@ -1,7 +1,5 @@
 """Simulated context feature streams with delays and disconnects, and a drafter that validates what it receives."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import partial

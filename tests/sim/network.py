@@ -1,7 +1,5 @@
 """Simulated router-to-worker connections with delay, loss, duplication, reordering and disconnects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """A simulated cluster with latency targets and too much load, whose clients retry, resume, cancel and fall back."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from functools import partial
 

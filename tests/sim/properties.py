@@ -1,7 +1,5 @@
 """Invariants of every simulated run, whatever faults were injected."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.types.errors import InvalidRequest

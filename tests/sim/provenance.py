@@ -1,7 +1,5 @@
 """Follows each tree of drafts from its draft worker to the record of the round that used it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Runs one seed of the simulation and prints its transcript: ``python -m tests.sim.replay SEED``."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.sim.cluster import Cluster

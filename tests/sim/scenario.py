@@ -1,7 +1,5 @@
 """Simulation scenarios and the request outcomes that clients observe."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

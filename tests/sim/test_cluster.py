@@ -1,7 +1,5 @@
 """Simulated clusters match plain decoding, finish every request, and keep stalls within their deadlines."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import asdict, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """On credit, the engine waits neither for the network nor for a draft worker."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from itertools import pairwise

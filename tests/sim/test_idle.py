@@ -1,7 +1,5 @@
 """Workers that start slowly or sit idle far longer than the silence timeout still get their share of the load."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from functools import partial

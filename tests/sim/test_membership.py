@@ -1,7 +1,5 @@
 """Workers join, drain, flap and disconnect in virtual time. ``check`` compares every output with plain decoding."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

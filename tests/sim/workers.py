@@ -1,7 +1,5 @@
 """The real verifier and draft worker cores in virtual time: no threads or sockets, and configurable step times."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence

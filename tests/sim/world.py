@@ -1,7 +1,5 @@
 """A discrete-event simulator: an event queue, one seeded random generator and a transcript."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

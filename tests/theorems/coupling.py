@@ -6,8 +6,6 @@ q_j / q_i < r < p_j / p_i, and every other E_k must exceed max(s q_k / q_i, r s 
 ∫ dr / (1 + r + Σ_k max(q_k / q_i, r p_k / p_j))², whose integrand is 1 / (c + d r)² between breakpoints.
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 from itertools import pairwise
 

@@ -4,8 +4,6 @@ The decisions come from production code. Acceptance is a predicate of a uniform 
 grid fine enough to be exact. The residual is computed in float64, which is exact for probabilities in sixteenths.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Properties of the shared-noise Gumbel coupling, checked in exact arithmetic."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

@@ -4,8 +4,6 @@ Every path of every schedule over a tiny vocabulary is enumerated with its exact
 ``count_accepted``. Subtly wrong rules must fail the same check.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """The two-level noise consists of independent Exp(1) variables, and the exponential race samples softmax exactly."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

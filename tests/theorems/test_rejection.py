@@ -3,8 +3,6 @@
 See arXiv 2211.17192 (Leviathan, Kalman, Matias) and 2302.01318 (Chen et al.).
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 from itertools import product
 

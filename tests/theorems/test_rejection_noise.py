@@ -5,8 +5,6 @@ one and recovery needs no noise. Probabilities are multiples of 1/4, so draft an
 Acceptance noise takes 12, which resolves every ratio p / q.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """vLLM accepts the command that ``paceline advise --emit vllm`` writes, with the drafter that it says to export."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """vLLM accepts the arguments of the chart's examples, and agrees with the chart about GPUs and writable folders."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

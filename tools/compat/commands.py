@@ -1,7 +1,5 @@
 """Runs command lines only as far as argument parsing."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import runpy

@@ -1,7 +1,5 @@
 """Loads recorded configuration keys through today's code, in each of the ways that a user can set them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

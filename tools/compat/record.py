@@ -3,8 +3,6 @@
 The tree is imported, so record one tree per process. Definitions are found by name, because releases differ in layout.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import importlib
 import inspect

@@ -3,8 +3,6 @@
 Each ``config`` is the service's own schema, so Helm rejects a misspelt setting before a pod starts.
 """
 
-from __future__ import annotations
-
 import json
 import textwrap
 from collections.abc import Iterator

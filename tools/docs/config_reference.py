@@ -1,7 +1,5 @@
 """The two configuration pages, from the services' schemas."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Each diagram needs an ``accTitle`` line, which becomes its alternative text.
 """
 
-from __future__ import annotations
-
 import base64
 import html
 import re

@@ -1,7 +1,5 @@
 """``python -m tools.docs.generated`` writes references, figures and chart files; ``--check`` only compares."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The reference of the public gRPC API, from the comments in the proto files."""
 
-from __future__ import annotations
-
 import tempfile
 import textwrap
 from collections.abc import Container, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Markdown helpers for the generated pages."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Iterable, Sequence

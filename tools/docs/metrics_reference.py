@@ -1,7 +1,5 @@
 """The metrics reference, from the metrics' declarations."""
 
-from __future__ import annotations
-
 from paceline.telemetry.metrics import all_metrics
 
 from tools.docs.markdown import page, prose, table

@@ -5,8 +5,6 @@ python -m tools.general_draft SmolLM3-3B-Q4_K_M.gguf
 SmolLM3-3B wrote them. Release 0.4.0 documents this command.
 """
 
-from __future__ import annotations
-
 import lzma
 import sys
 from pathlib import Path

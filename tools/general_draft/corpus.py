@@ -1,7 +1,5 @@
 """The model-written prompts, and SmolLM3-3B's stored answers to them and to the first bundled prompts."""
 
-from __future__ import annotations
-
 import lzma
 from functools import cache
 from pathlib import Path

@@ -5,8 +5,6 @@ python -m tools.general_draft.generate SmolLM3-3B-Q4_K_M.gguf FILE TOKENS
 It ends after TOKENS new tokens. To store FILE, compress it with xz into the folder of answers, under the next number.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Trains one stage of the general draft on stored answers. A killed run resumes."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from collections.abc import Sequence

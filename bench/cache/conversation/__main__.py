@@ -9,8 +9,6 @@ load: a conversation of 12,000 tokens continues after 200 short requests. Then 6
     Bars: 90 % of the conversation is still cached, and the peak memory of all processes is within the plan.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

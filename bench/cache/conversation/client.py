@@ -1,7 +1,5 @@
 """Starts a cluster for a model file, and streams completions of random tokens."""
 
-from __future__ import annotations
-
 import random
 import tempfile
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """The resident memory of a KV store that has served one long request."""
 
-from __future__ import annotations
-
 import psutil
 import torch
 from paceline.engine.kv_cache.sizes import PAGE, count_pages

@@ -1,7 +1,5 @@
 """A long conversation among short requests, and the peak memory when every cache is full."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

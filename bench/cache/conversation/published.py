@@ -1,7 +1,5 @@
 """The settings of published models that determine their caches."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from paceline.engine.kv_cache.plan import KvCosts

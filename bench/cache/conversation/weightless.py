@@ -1,7 +1,5 @@
 """Runs requests through the engine's page tables without a model, so that a large model's shapes take seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from paceline.engine.interface import Slice, StepPlan

@@ -17,8 +17,6 @@ Bars:
 A full run needs 9 GB of disk and 4 GB of memory. --quick uses a twentieth of every count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Fills a segment folder with one write per segment. A test compares the files with those of ``SegmentFolder``."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import closing

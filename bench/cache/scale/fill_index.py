@@ -1,7 +1,5 @@
 """Fills a Cluster with index entries as raw commands. A test compares them with those of ``RedisIndex``."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Fills a target cache with one write per shard. A test compares the files with those of ``TargetCacheWriter``."""
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 from typing import Any

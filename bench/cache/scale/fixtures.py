@@ -1,7 +1,5 @@
 """The full-size folder and index, which are filled on first use and shared by the cases."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from functools import cached_property
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Recovery, look-ups, reads and evicting writes of a full segment folder."""
 
-from __future__ import annotations
-
 import statistics
 from contextlib import closing
 

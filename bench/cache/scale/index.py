@@ -1,7 +1,5 @@
 """Look-ups and evicting writes of the shared index in a Redis Cluster."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Numbered cache keys that are as evenly spread as real ones, and cheap to make by the million."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 from paceline.prefix_cache.blocks import KEY_BYTES

@@ -1,7 +1,5 @@
 """A verifier process on the fake engine, and requests that depend on its cache tiers."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets

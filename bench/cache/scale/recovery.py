@@ -1,7 +1,5 @@
 """A verifier serves requests while it recovers a full folder and publishes it to the shared index."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A Redis Cluster of local servers without replicas, which can gain and lose shards."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import dataclass

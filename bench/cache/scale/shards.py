@@ -1,7 +1,5 @@
 """The full Cluster gains and loses a shard while a verifier keeps its blocks there."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

@@ -1,7 +1,5 @@
 """Opening and sampling a target cache, as a training run does."""
 
-from __future__ import annotations
-
 import tracemalloc
 from pathlib import Path
 

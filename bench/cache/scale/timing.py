@@ -1,20 +1,15 @@
 """Paired timings of one operation at the full size and at a tenth of it."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from bench.lib import stats
 
 SIZE_RATIO = 10
 MAX_OPERATION_RATIO = 1.5
 MAX_RECOVERY_RATIO = 12
-
-T = TypeVar("T")
 
 
 class Timings:
@@ -30,7 +25,7 @@ class Timings:
         self.seconds[name].append(time.perf_counter() - started)
 
 
-def in_turns(full: T, tenth: T, repeats: int) -> Iterator[T]:
+def in_turns[T](full: T, tenth: T, repeats: int) -> Iterator[T]:
     """Yield A B B A A B …, so that neither drift nor going first favours a size."""
     for repeat in range(repeats):
         yield from stats.alternating(repeat, (full, tenth))

@@ -8,8 +8,6 @@ and the latency of barriers are left out, and make a real machine slower.
 Bars: a whole step is at least 12 times as fast on 16 cores, and 32 times on 64.
 """
 
-from __future__ import annotations
-
 import sys
 
 import torch

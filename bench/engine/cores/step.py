@@ -1,7 +1,5 @@
 """Runs the kernel calls of one step with the shapes of Qwen3-8B. The weights are zeros, which take no memory."""
 
-from __future__ import annotations
-
 import ctypes
 from functools import partial
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Records the work that the kernels report (kernels/work_count.h), and schedules it on ideal cores."""
 
-from __future__ import annotations
-
 import ctypes
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping

@@ -6,8 +6,6 @@ LM heads, with the models' own last hidden states in English and in eight other 
 Bars: a draft token takes at most 0.08 of a plain step, and at least 99 % of the choices are the same.
 """
 
-from __future__ import annotations
-
 import sys
 
 from paceline.engine.assembly import EngineSpec, load_engine

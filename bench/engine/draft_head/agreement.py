@@ -1,7 +1,5 @@
 """How often the shortlisted LM head of a real model chooses the exact head's token."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

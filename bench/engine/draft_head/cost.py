@@ -1,7 +1,5 @@
 """Times an MTP head's rounds, alternating with plain steps of its target, which also evict it from the CPU caches."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 

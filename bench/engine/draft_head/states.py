@@ -1,7 +1,5 @@
 """A real model's last hidden states while it continues texts in several languages."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

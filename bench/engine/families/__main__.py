@@ -7,8 +7,6 @@ Bars: each case is at least 1.1 times as fast as that peer. After its first requ
 1.1 times the file plus 800 MB. --report stores one file per model.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -3,8 +3,6 @@
 Its first argument is a JSON file with the request's tokens, prompt included. The benchmark writes it before it drafts.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -8,8 +8,6 @@ The engine alone then times rounds of three drafts, after a round that accepted 
 Bars: at least 1.6 times the speed of plain decoding, with the same text. A rollback costs at most 5 %.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

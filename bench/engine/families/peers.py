@@ -1,7 +1,5 @@
 """The settings of llama.cpp and ik_llama.cpp that are screened for plain decoding and prefill."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from bench.native_peers.everyday.server import PeerServer, request_fields, server_command

@@ -1,7 +1,5 @@
 """Writes GGUF files with random weights. The embedding dominates the states, so tokens spread over the experts."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable

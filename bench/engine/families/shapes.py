@@ -1,7 +1,5 @@
 """The settings and tensors of 4-bit GGUF files of recent models. Mixtures of experts have only their first layers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

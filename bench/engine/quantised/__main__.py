@@ -12,8 +12,6 @@ HTTP to a cluster with default settings, in pairs of alternating order. Ratios a
 Wherever a case compares with plain decoding, no token may differ. --report stores one file per case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """How far each quantisation moves the next-token distributions of bfloat16."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import inspect

@@ -1,7 +1,5 @@
 """Batch speed of quantised targets, and the gain from drafting with a 4-bit copy."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """Compares a model's matmuls with their roofline: the longer of the time to read the weights and to compute."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Peak memory bandwidth and arithmetic rates, from probe.cpp. It is compiled into Paceline's cache on first use."""
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import os

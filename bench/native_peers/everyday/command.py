@@ -15,8 +15,6 @@ native_peers_everyday_CASE.
 --plain compares plain decoding, prefill and long documents. It has its own --help.
 """
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Selects each peer's best setting, and judges Paceline against the fastest peer."""
 
-from __future__ import annotations
-
 import statistics
 
 from bench.everyday import figures

@@ -1,7 +1,5 @@
 """The peers and the settings that are screened. Preparing one builds it and converts its models."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

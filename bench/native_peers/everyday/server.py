@@ -1,7 +1,5 @@
 """Runs the llama-server of llama.cpp or of a fork as a chat server."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """GGUF files, made once by llama.cpp's own converter and quantiser, and kept in Paceline's cache."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds the programs of llama.cpp and its fork, or builds them for this processor from source packages."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

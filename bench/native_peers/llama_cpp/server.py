@@ -1,7 +1,5 @@
 """Runs llama-server with a slot per stream, a greedy-only sampler and no prompt cache."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """The plain settings of llama.cpp that are screened."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from bench.lib import machine

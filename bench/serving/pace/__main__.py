@@ -20,8 +20,6 @@ receiving the last token. Compared settings take turns, and bars judge the media
             and with 16 requests a message carries at least 8 sessions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Counts the Python calls per round of the services' cores in virtual time, which no processor changes."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from functools import cache

@@ -1,7 +1,5 @@
 """The ways to send a load. The client shares the services' cores, so it parses responses only after the timing."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

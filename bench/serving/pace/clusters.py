@@ -1,7 +1,5 @@
 """The clusters under load: where to send requests, and whose CPU time to read."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

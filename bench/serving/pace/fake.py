@@ -1,7 +1,5 @@
 """The cases without useful drafts, on a fake engine whose step lasts as long as a GPU's."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from functools import partial

@@ -1,7 +1,5 @@
 """The case that compares the default settings with speculation off, on one cluster."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from functools import partial
 

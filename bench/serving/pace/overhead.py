@@ -1,7 +1,5 @@
 """The case that shows where a round's time goes on the demo model, and what serving adds to a step."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from collections import deque

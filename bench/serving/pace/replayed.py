@@ -1,7 +1,5 @@
 """The cases that stream chats from engines which replay a recorded pair."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from argparse import Namespace

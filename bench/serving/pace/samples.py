@@ -1,7 +1,5 @@
 """Times whole requests, and compares settings in turn."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

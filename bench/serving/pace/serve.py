@@ -1,7 +1,5 @@
 """The case that anyone can repeat with one command: a fake pair under ``paceline serve``."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from functools import partial
 

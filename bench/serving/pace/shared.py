@@ -1,7 +1,5 @@
 """The case in which several verifiers share one draft worker."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from contextlib import AsyncExitStack
 from functools import partial

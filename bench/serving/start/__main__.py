@@ -13,8 +13,6 @@ Bars:
   - The large file starts in no more time per GB, and all processes together take at most 3 GB more than its size.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import statistics

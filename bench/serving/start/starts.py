@@ -1,7 +1,5 @@
 """Starts a cluster with a cache folder of its own, and measures it up to its first token."""
 
-from __future__ import annotations
-
 import compileall
 import os
 import shutil

@@ -11,8 +11,6 @@ overlap  Compares two cohorts with one, and trees of drafts with chains, in the 
 Tune only with --tuning, which has other seeds and invented text.
 """
 
-from __future__ import annotations
-
 import sys
 from argparse import ArgumentParser, Namespace
 from concurrent.futures import Executor, ProcessPoolExecutor

@@ -1,7 +1,5 @@
 """Serves whole requests with a recorded pair's ranks and confidences on the virtual cluster."""
 
-from __future__ import annotations
-
 from statistics import fmean
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Serves a scenario with the router's own choice of mode, and with each mode fixed."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from concurrent.futures import Executor

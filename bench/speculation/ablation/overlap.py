@@ -1,7 +1,5 @@
 """Compares the two mechanisms that overlap drafting and verification with their simpler alternatives."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, Future
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Replaces each part of the speculation policy with a trivial alternative."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from concurrent.futures import Executor
 from statistics import geometric_mean

@@ -1,7 +1,5 @@
 """The situations in which the router must choose between decoding plainly, waiting for drafts and drafting ahead."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Seeded requests whose answers a draft model finds easy, hard or impossible, or which copy their prompts."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from statistics import fmean

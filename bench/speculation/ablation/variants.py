@@ -1,7 +1,5 @@
 """Trivial alternatives to the deciders."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

@@ -15,8 +15,6 @@ in `small`, a draft model that loses is advised against; no token differs from p
 most twice as long as it needs to start, load the target and generate the answers in one batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import sys

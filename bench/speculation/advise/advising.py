@@ -1,7 +1,5 @@
 """Runs ``paceline advise`` as a user does, on prompts that are never served."""
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

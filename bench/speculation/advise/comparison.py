@@ -1,7 +1,5 @@
 """The served settings of one target, and the bars on what was predicted for them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Serves prompts under a constant load, on one cluster for each candidate. The idle clusters stay up."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

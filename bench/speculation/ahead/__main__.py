@@ -15,8 +15,6 @@ their tree. The cases and their bars:
 No token may differ between the settings.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from argparse import ArgumentParser, Namespace

@@ -1,7 +1,5 @@
 """Decodes the same requests with several settings, and compares their speed."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """``python pin.py CPU MODULE [ARGUMENT...]`` runs a module on one CPU."""
 
-from __future__ import annotations
-
 import os
 import sys
 

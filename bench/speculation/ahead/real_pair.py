@@ -1,7 +1,5 @@
 """The cases that run the real target and draft model."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """The case with real processes whose engines replay a recording at GPU-like step times."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from contextlib import AsyncExitStack

@@ -9,8 +9,6 @@ faults: a worse and a corrupt version are slipped past the evaluation. The learn
     is filled, which needs the right to mount a tmpfs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -1,7 +1,5 @@
 """A learning cluster with one tenant that opted in and one that did not."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import tempfile

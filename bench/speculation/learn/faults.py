@@ -1,7 +1,5 @@
 """Bad versions, kills and a full disk."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

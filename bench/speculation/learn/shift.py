@@ -1,7 +1,5 @@
 """Traffic shifts to a new domain. Afterwards each promoted version that is still kept is pinned and measured."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

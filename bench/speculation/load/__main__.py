@@ -7,8 +7,6 @@ for the machine's drift, and --controls tests that correction.
 Bars: default settings reach at least 0.98 of plain decoding at every load, and no token differs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from argparse import ArgumentParser

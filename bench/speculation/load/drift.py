@@ -7,8 +7,6 @@ for a core. More or larger steps, an idle engine and preemption therefore count,
 So does anything else that slows the kernels themselves, such as another process evicting their caches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple

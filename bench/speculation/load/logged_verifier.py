@@ -3,8 +3,6 @@
 While the file FLAG exists, every step is followed by a delay. Its content is the delay's share of the step.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 import time

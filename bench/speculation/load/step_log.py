@@ -1,20 +1,15 @@
 """Collects the steps of a local cluster's verifier, for ``drift``."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Awaitable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
 
 from bench.lib.usage import usage
 from bench.speculation.load.drift import BurstTimes, Step
-
-T = TypeVar("T")
 
 
 class StepLog:
@@ -28,7 +23,9 @@ class StepLog:
         script = Path(__file__).with_name("logged_verifier.py")
         return {**ClusterSpec().commands, "verifier": (str(script), str(self._file), str(self._delay_flag))}
 
-    async def time(self, workers: LocalWorkers, work: Awaitable[T], planted_delay: float = 0.0) -> tuple[T, BurstTimes]:
+    async def time[T](
+        self, workers: LocalWorkers, work: Awaitable[T], planted_delay: float = 0.0
+    ) -> tuple[T, BurstTimes]:
         """``planted_delay`` is the share of each step for which the engine then idles."""
         pid = workers.processes["verifier-0"].pid
         assert pid is not None, "the verifier is running"

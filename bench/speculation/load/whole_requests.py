@@ -1,7 +1,5 @@
 """Bursts of whole requests with uncached prompts: default settings paired with plain decoding."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """``bench pair`` runs the everyday workload, unless a flag selects another scenario."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

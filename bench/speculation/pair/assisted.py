@@ -1,7 +1,5 @@
 """Compares default settings with transformers' plain and assisted generation. This case has no bar."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

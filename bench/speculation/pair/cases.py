@@ -1,7 +1,5 @@
 """Options and stored reports of benchmarks that run independent cases on a model pair."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path

@@ -6,8 +6,6 @@ nothing else. So it bounds every policy that verifies chains from this draft mod
 does not depend on the controller under test. It does not cover n-gram drafts.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

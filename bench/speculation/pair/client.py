@@ -1,7 +1,5 @@
 """Timed, streamed chat completions over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter
@@ -112,7 +110,7 @@ class Client:
 
     def _stream(
         self, prompt: Prompt, speculation: Speculation, max_tokens: int, options: Mapping[str, object]
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         body = {
             "model": self._model,
             "messages": prompt.messages,

@@ -1,7 +1,5 @@
 """Peak resident memory of processes, as Linux records it."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

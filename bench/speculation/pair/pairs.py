@@ -1,7 +1,5 @@
 """Pairs of plain and default-settings responses, and the figures that every case reports about them."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Runs the selected cases of a scenario on shared clusters, and stores each case's report as soon as it ends."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import traceback
@@ -11,7 +9,6 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from paceline.local.child import ChildState
 
@@ -20,11 +17,9 @@ from bench.speculation.pair.cases import exit_status
 from bench.speculation.pair.memory import cluster_peaks
 from bench.speculation.pair.testbed import Testbed
 
-Bed = TypeVar("Bed", bound=Testbed)
-
 
 @dataclass(frozen=True)
-class Scenario(Generic[Bed]):
+class Scenario[Bed: Testbed]:
     report_prefix: str
     start: Callable[[str, Namespace], AbstractAsyncContextManager[Bed]]
     cases: Mapping[str, Mapping[str, Callable[[Bed], Awaitable[bool]]]]  # by the cluster that they share, and by name
@@ -34,7 +29,7 @@ class Scenario(Generic[Bed]):
         return [name for cases in self.cases.values() for name in cases]
 
 
-class _SharedCluster(Generic[Bed]):
+class _SharedCluster[Bed: Testbed]:
     """Started by the first case that needs it, and again only after a case has crashed or stopped it."""
 
     def __init__(self, start: Callable[[], AbstractAsyncContextManager[Bed]]) -> None:
@@ -63,7 +58,9 @@ class _SharedCluster(Generic[Bed]):
         await self._stack.aclose()
 
 
-def run_scenario(scenario: Scenario[Bed], arguments: Namespace, argv: Sequence[str], results: Path) -> int:
+def run_scenario[Bed: Testbed](
+    scenario: Scenario[Bed], arguments: Namespace, argv: Sequence[str], results: Path
+) -> int:
     """Return the exit status."""
     header = report.header("pair", argv)
     passed: dict[str, bool] = {}

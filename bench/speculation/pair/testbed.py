@@ -1,7 +1,5 @@
 """A cluster as ``paceline up`` starts it, and the measurements that its cases share."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """The benchmark's prompts. ``held_out`` and ``background.txt`` are model-written; do not tune on them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from itertools import count, cycle, islice
 from pathlib import Path

@@ -8,8 +8,6 @@ The comparison has no bar. The estimate by which `serve` and `advise` choose a p
 these runs, on which it is based, is at most 10 %.
 """
 
-from __future__ import annotations
-
 import sys
 from itertools import product
 

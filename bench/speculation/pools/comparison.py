@@ -1,7 +1,5 @@
 """Prints the fleets of each target, and how its pools compare. The plot in the docs is drawn from these lines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from statistics import fmean

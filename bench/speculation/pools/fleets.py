@@ -1,7 +1,5 @@
 """The inputs of the simulation: models, cards, prices and loads."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

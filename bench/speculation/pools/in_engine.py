@@ -1,7 +1,5 @@
 """The fleets without a draft pool. They are calculated, and ideal: only their GPUs' steps take time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Verifiers that share one draft GPU, on the services' own schedulers in virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.engine.interface import RUNNERS_UP

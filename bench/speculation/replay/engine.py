@@ -1,7 +1,5 @@
 """Replay engines for a recording of ranks. Tokens are letters that stand for ranks in the draft model's prediction."""
 
-from __future__ import annotations
-
 from string import ascii_lowercase
 
 from paceline.round_simulator import recording as tokens

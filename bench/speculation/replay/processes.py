@@ -1,7 +1,5 @@
 """Replay workers as real processes that serve gRPC, each also behind a proxy that adds network delay."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import queue

@@ -1,7 +1,5 @@
 """Records what a draft model predicts at every position of a target's output."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Sequence

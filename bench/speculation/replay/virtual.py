@@ -1,7 +1,5 @@
 """A closed loop of requests on the virtual cluster, whose workers have a device each."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import count
 

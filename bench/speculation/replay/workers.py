@@ -1,7 +1,5 @@
 """Paceline's worker cores around replay engines, with a GPU's step budgets."""
 
-from __future__ import annotations
-
 from paceline.drafters.model import DEVICE_STEP_TOKENS, ModelDrafter
 from paceline.round_simulator.replay import ReplayEngine
 from paceline.round_simulator.workers import (

@@ -13,8 +13,6 @@ Bars, for geometric means of the speed of decoding against the faster vLLM: 1.25
 head that copies better; 1 with more agents; 0.97 with nothing to copy; and 1 with a JSON schema, against the same head.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

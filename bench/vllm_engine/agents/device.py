@@ -1,7 +1,5 @@
 """A simulated H100 whose Qwen3-8B writes recorded answers, and whose EAGLE-3 head is right at an imposed rate."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from pathlib import Path

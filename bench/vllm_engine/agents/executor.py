@@ -1,7 +1,5 @@
 """The parts of vLLM that ``device`` replaces: its executor, and the draft length of `vllm serve`'s scheduler."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Turns transcripts into the requests of concurrent agents, and into the answers and drafts of the device."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

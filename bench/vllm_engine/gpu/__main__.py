@@ -12,8 +12,6 @@ Speed, which --check-speed requires: without drafts, Paceline has at least 0.95 
 throughput in every case. `paceline advise --gpu-report` reads the output.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """The bars of correctness: accepted drafts, a grammar, full memory, and tokens that plain vLLM would have sampled."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

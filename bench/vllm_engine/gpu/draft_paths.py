@@ -1,7 +1,5 @@
 """Times a draft model's step on its two paths: for a round that waits, and in a pass of drafting ahead."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The clusters to check, one for each kind of drafter, and vLLM's own counterpart of each."""
 
-from __future__ import annotations
-
 import json
 from argparse import Namespace
 from dataclasses import replace

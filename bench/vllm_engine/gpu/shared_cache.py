@@ -1,7 +1,5 @@
 """Checks that a prompt which one verifier computed is loaded by the one that replaces it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -1,7 +1,5 @@
 """Times every server on the same prompts, and compares their throughput."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from collections.abc import Mapping, Sequence

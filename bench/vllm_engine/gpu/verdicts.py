@@ -1,7 +1,5 @@
 """Correctness and speed are judged separately, since a correct installation can miss the speed bar."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

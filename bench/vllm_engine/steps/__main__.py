@@ -5,8 +5,6 @@ kernels  Each measured card's constants are fitted again to NVIDIA's published t
 models   The estimate is compared with published timings of whole models, to which nothing was fitted.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 from dataclasses import astuple

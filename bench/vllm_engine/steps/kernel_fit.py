@@ -1,7 +1,5 @@
 """Fits a card's ``Kernels`` to the timings of vLLM's kernels that NVIDIA publishes in aiconfigurator (Apache-2.0)."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from pathlib import Path

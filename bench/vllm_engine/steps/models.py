@@ -1,7 +1,5 @@
 """The sizes of well-known models in bf16, from their published configurations."""
 
-from __future__ import annotations
-
 from paceline.engine.loader.footprint import Footprint
 
 _LLAMA_VOCAB = 128256

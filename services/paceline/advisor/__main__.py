@@ -1,7 +1,5 @@
 """``python -m paceline.advisor``, which ``paceline advise`` runs."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

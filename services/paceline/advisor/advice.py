@@ -1,7 +1,5 @@
 """The result of ``paceline advise``. The field names are the keys of its JSON report."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Chooses the drafters to evaluate, and checks them against the target before any weights are downloaded."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 A head is not scored, so its acceptance rate is assumed. A pool has that of a scored draft model.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

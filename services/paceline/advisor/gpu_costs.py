@@ -1,7 +1,5 @@
 """Step times on a GPU that this process does not use: from a ``make gpu`` report, or estimated for its kind."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The hardware that a prediction is for, and the source of its step times."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from dataclasses import replace

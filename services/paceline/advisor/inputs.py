@@ -1,7 +1,5 @@
 """Reads and checks everything that the options name, before any weights are downloaded or loaded."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The command line of ``paceline advise``. Imports no torch, so that help and usage errors are immediate."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Turns simulated request durations into gains with intervals, throughput, cost and memory."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Reports a run's phases and caveats, and adds up where its time goes."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Chooses between the best candidate, a published head, a draft pool, training a drafter and not speculating."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

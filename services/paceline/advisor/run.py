@@ -1,7 +1,5 @@
 """One run of the advisor: from checked inputs to its advice."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 

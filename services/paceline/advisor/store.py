@@ -3,8 +3,6 @@
 Entries are keyed by a hash of everything that determines them. They are only a cache: an unusable file is replaced.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sqlite3

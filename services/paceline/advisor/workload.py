@@ -1,14 +1,12 @@
 """The requests that a prediction is based on: a sample of a prompts file, or of an audit log with its answers."""
 
-from __future__ import annotations
-
 import random
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.audit.reading import AuditedResponse, Search, read_events, read_responses
 from paceline.audit.records import Record
@@ -18,8 +16,6 @@ from paceline.round_simulator.recording import Exchange
 from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest, quoted
 from paceline.types.params import SamplingParams
-
-T = TypeVar("T")
 
 DEFAULT_KIND, OTHER_KINDS = "unlabelled", "other"
 MAX_KINDS = 12  # more would leave too few prompts for each
@@ -36,7 +32,7 @@ _LOGITS_OPTIONS = (
 _AUDITED_OPTIONS = ("temperature", "top_k", "top_p", "min_p", "seed")
 
 
-def stratified_sample(items: Sequence[tuple[str, T]], limit: int) -> list[tuple[str, T]]:
+def stratified_sample[T](items: Sequence[tuple[str, T]], limit: int) -> list[tuple[str, T]]:
     """Sample (kind, item) pairs in proportion to their kinds, interleaved, starting with one of each kind.
 
     The rarest kinds are merged if there are too many. A sample is a prefix of every larger one, so that raising the
@@ -49,7 +45,7 @@ def stratified_sample(items: Sequence[tuple[str, T]], limit: int) -> list[tuple[
     return [entry for _, entry in sorted(ranked, key=lambda entry: entry[0])[:limit]]
 
 
-def count_kinds(items: Sequence[tuple[str, T]]) -> dict[str, int]:
+def count_kinds[T](items: Sequence[tuple[str, T]]) -> dict[str, int]:
     """Count the items of each kind, under the names that a sample gives the kinds."""
     return {kind: len(group) for kind, group in _by_kind(items).items()}
 
@@ -60,7 +56,7 @@ def traffic_weights(exchanges: Sequence[Exchange]) -> list[float]:
     return [exchange.kind_count / sampled[exchange.kind] or 1.0 for exchange in exchanges]
 
 
-def _by_kind(items: Sequence[tuple[str, T]]) -> dict[str, list[T]]:
+def _by_kind[T](items: Sequence[tuple[str, T]]) -> dict[str, list[T]]:
     counts = Counter(kind for kind, _ in items)
     named = dict(counts.most_common(MAX_KINDS if len(counts) <= MAX_KINDS else MAX_KINDS - 1))
     by_kind: dict[str, list[T]] = defaultdict(list)

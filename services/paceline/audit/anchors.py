@@ -7,8 +7,6 @@ Both start with the line "format_version N". A hash chain does not reveal that a
 whole; its anchors do. An attacker who can rewrite both folders can forge a log.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -9,8 +9,6 @@ name) and the rest of the line, so a changed or missing record breaks the chain.
 and the record of expired files; the lines are laid out as in version 1.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import io
@@ -68,7 +66,7 @@ def parse_line(line: bytes) -> Record:
     """Return the line's record, or an empty one if the line is malformed."""
     try:
         record = json.loads(line.split(b" ", 2)[-1])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return record if isinstance(record, dict) else {}
 

@@ -1,7 +1,5 @@
 """Turns audited responses into the records of a prompts file, with the recorded answer as the reference."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

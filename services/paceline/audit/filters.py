@@ -1,7 +1,5 @@
 """Selects audited requests by time and tenant."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

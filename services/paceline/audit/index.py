@@ -5,8 +5,6 @@ disposable: one that is missing, damaged or made for another file is rebuilt. No
 it. Indexes need no locks, because all writers of one produce the same bytes.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import struct

@@ -1,7 +1,5 @@
 """Reconstruct responses from an audit log, and verify the records that they are made of."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress

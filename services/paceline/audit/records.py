@@ -14,8 +14,6 @@ neither. Only the whole output is hashed, because a hash of one round's few toke
 also omits non-numeric options and error messages, which can quote text.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from array import array

@@ -4,8 +4,6 @@ A client chooses the position from which it resumes, and cannot prove which toke
 tokens are repeated without charge, but only within limits that make replaying a resume pointless.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 RESUME_WINDOW_S = 900  # after a response's latest token

@@ -1,7 +1,5 @@
 """Compresses and indexes closed log files, and deletes those beyond the retention limits."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import logging

@@ -4,8 +4,6 @@ The first request record has the input's fields and their digest, ``input_id``. 
 reference never leaves its file, so files expire independently. It is a digest, so an edited input is not accepted.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ response count as one, at the time of the first. A resume that continues no othe
 the output that it brought counts as input.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

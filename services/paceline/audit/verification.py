@@ -1,7 +1,5 @@
 """Checks log files against their hash chains, their anchors and one another."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field

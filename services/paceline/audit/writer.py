@@ -12,8 +12,6 @@ A file's header names its predecessor and that file's last hash, and ``files`` r
 file that is deleted together with its anchor is therefore still missed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import logging
@@ -108,7 +106,7 @@ class _File:
         try:
             found = os.stat(self._path)  # This runs for every batch.
             self.displaced = found.st_size < self.size or not os.path.samestat(found, self._identity)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             self.displaced = True
         return self.displaced
 

@@ -3,8 +3,6 @@
 The command line is translated before click parses it, so old names never appear in help or in shell completion.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

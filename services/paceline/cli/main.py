@@ -1,7 +1,5 @@
 """The ``paceline`` command. Each subcommand's module is imported on demand, so that ``--help`` is fast."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

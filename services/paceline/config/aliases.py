@@ -3,8 +3,6 @@
 An old name keeps working and warns once. Giving a key under two of its names is an error.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The base class of all configuration schemas."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from pydantic import BaseModel, ConfigDict, model_validator

@@ -1,7 +1,5 @@
 """Configuration shared by several services."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field, field_validator

@@ -1,7 +1,5 @@
 """Words pydantic's errors as noun phrases that can follow "expected"."""
 
-from __future__ import annotations
-
 import re
 
 from pydantic_core import ErrorDetails

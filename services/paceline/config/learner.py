@@ -1,7 +1,5 @@
 """Configuration of the learner."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import Field

@@ -5,14 +5,12 @@ environment variable, so neither has to contain a password. A relative path to a
 working directory, then in the folder of the configuration file that names it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
@@ -34,12 +32,13 @@ _SECRET_FIELDS = re.compile(r"headers|webhook|redis$|api_keys|token_file")  # a 
 _HIDDEN = Described("<hidden, as it may contain a password>")
 _MAX_LISTED_FIELDS = 20
 
-ConfigT = TypeVar("ConfigT", bound=StrictConfig)
 _Path = Sequence[str | int]
 _Locate = Callable[[_Path], str]  # says where the value at a path was given
 
 
-def load(kind: type[ConfigT], path: str | None, overrides: Sequence[str] = (), *, option: str = "--config") -> ConfigT:
+def load[ConfigT: StrictConfig](
+    kind: type[ConfigT], path: str | None, overrides: Sequence[str] = (), *, option: str = "--config"
+) -> ConfigT:
     """Read a YAML file, if any, and apply ``dotted.key=yaml-value`` overrides.
 
     Raises InvalidRequest for an invalid field, or for an unreadable file, which it reports under the flag ``option``.
@@ -77,7 +76,7 @@ def parse_override(override: str) -> Override:
         raise InvalidRequest("--set", problem=f"the value of {quoted(key)} is not valid YAML: {error}") from error
 
 
-def build(
+def build[ConfigT: StrictConfig](
     kind: type[ConfigT], root: Node, overrides: Iterable[Override] = (), *, scope: Scope | None = None
 ) -> ConfigT:
     """Apply overrides in order, expand variables and validate. Raises InvalidRequest with the value's origin.
@@ -102,12 +101,14 @@ def build(
     return _validate(kind, values, root.source, locate, scope)
 
 
-def parse(kind: type[ConfigT], values: Mapping[str, Any], *, source: str = "configuration") -> ConfigT:
+def parse[ConfigT: StrictConfig](
+    kind: type[ConfigT], values: Mapping[str, Any], *, source: str = "configuration"
+) -> ConfigT:
     """Rename deprecated keys and validate. Raises InvalidRequest naming the first invalid field."""
     return _validate(kind, values, source, lambda _: source)
 
 
-def _validate(
+def _validate[ConfigT: StrictConfig](
     kind: type[ConfigT], values: Mapping[str, Any], source: str, locate: _Locate, scope: Scope | None = None
 ) -> ConfigT:
     values = rename_keys(kind.alias_scope, values)

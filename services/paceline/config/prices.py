@@ -1,7 +1,5 @@
 """Schema of the prices file of ``paceline usage``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from decimal import Decimal
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Configuration of a router."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field, model_validator

@@ -1,7 +1,5 @@
 """Finds the name that a user meant. Every command imports this at its start, so it must stay light."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Collection, Sequence
 

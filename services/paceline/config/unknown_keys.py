@@ -1,7 +1,5 @@
 """Suggests settings for a key that is misspelt, or that is in the wrong group or section."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass

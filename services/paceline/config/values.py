@@ -1,7 +1,5 @@
 """Interprets YAML nodes by a schema, which says whether ``1.10`` is a number and whether an empty value is null."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

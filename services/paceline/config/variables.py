@@ -3,8 +3,6 @@
 An unknown one is no error: users define their own for ``${NAME}``, and Kubernetes defines several for each service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from paceline.config.spelling import misspelt

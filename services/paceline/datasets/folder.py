@@ -4,8 +4,6 @@ Shards can be spread over several root folders. The main folder holds all other 
 shard that is stored elsewhere, so that a reader needs only the main folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Integrity checks for one stored sample. Each returns the first fault that it finds, or None."""
 
-from __future__ import annotations
-
 import mmap
 import zlib
 from dataclasses import dataclass

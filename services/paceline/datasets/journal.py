@@ -4,8 +4,6 @@ An entry with no tokens records that the writer claimed a shard. An entry is app
 killed writer leaves either data without an entry or a partial entry. Both are truncated when it resumes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ uint8[S], loss_mask uint8[S], target_hidden_states bf16[S, L·H] (L layers of wi
 target_layer_ids) and target_last_hidden_states bf16[S, H] (after the final norm).
 """
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import dataclass
 from itertools import accumulate

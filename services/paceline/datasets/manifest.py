@@ -1,7 +1,5 @@
 """The manifest, which describes the contents and provenance of a target cache."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """Size estimates for a target cache."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.datasets.layout import CHECKSUM_RECORD, INDEX_RECORD, SampleShape

@@ -1,7 +1,5 @@
 """The target cache reader. It opens any cache in version 2 of DeepSpec's format."""
 
-from __future__ import annotations
-
 import mmap
 from collections import OrderedDict
 from collections.abc import Callable, Iterator

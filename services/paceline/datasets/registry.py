@@ -3,8 +3,6 @@
 Each folder is registered from its own machine, as one field of a shared Redis hash. Entries are hints, and expire.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -53,7 +51,7 @@ class FolderEntry:
         try:
             fields: dict[str, Any] = json.loads(data)
             return cls(**fields | {"shards": tuple(fields["shards"]), "until": float(fields["until"])})
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             return None
 
 

@@ -1,7 +1,5 @@
 """Sealing builds a readable cache's index, checksum file and manifest from the writers' journals."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from dataclasses import dataclass

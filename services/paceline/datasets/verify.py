@@ -1,7 +1,5 @@
 """Integrity check of a whole target cache."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 

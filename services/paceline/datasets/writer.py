@@ -1,7 +1,5 @@
 """The target cache writer. A cache can have many writers, each with its own shards and journal."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import zlib

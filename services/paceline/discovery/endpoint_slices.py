@@ -6,8 +6,6 @@ A slice carries its Service's labels, one of which gives the worker's side. A de
 its preStop hook runs, so routers stop assigning it sessions and fewer remain to migrate at SIGTERM.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
@@ -30,7 +28,7 @@ _SIDES = {side.value: side for side in Side}
 
 async def members(
     selector: str, sleep: Callable[[float], Awaitable[object]] = asyncio.sleep
-) -> AsyncGenerator[frozenset[Member], None]:
+) -> AsyncGenerator[frozenset[Member]]:
     """Yield the endpoints of the Services that match a label selector in the router's namespace."""
     slices: dict[str, frozenset[Member]] = {}
     version = ""

@@ -7,8 +7,6 @@ The braces are a hash tag that keeps all keys on one Cluster shard. Routers send
 call, so entries must be signed with it: write access to Redis is not enough to obtain the token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import json
@@ -101,7 +99,7 @@ async def open_registry(config: RedisRegistry, trust: Trust) -> AsyncIterator[He
 
 async def members(
     config: RedisRegistry, trust: Trust, on_state: OnState | None = None
-) -> AsyncGenerator[frozenset[Member], None]:
+) -> AsyncGenerator[frozenset[Member]]:
     """Yield the set of workers whenever it changes. ``on_state`` receives the state of Redis after every poll."""
     async with open_registry(config, trust) as registry:
         last = None

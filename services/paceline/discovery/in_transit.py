@@ -4,8 +4,6 @@ A timeout is not enough, because a busy router reads heartbeats seconds late. If
 fall further behind, and discard every verdict as outdated.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 Its typed models are avoided because they reject valid responses, such as a slice with null endpoints.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -58,7 +56,7 @@ class Kube:
         async with self._response(method, path, body, query, deadline) as response, asyncio.timeout_at(deadline):
             return dict(json.loads(await response.aread()))
 
-    async def watch(self, path: str, version: str, **query: str) -> AsyncGenerator[tuple[str, Object], None]:
+    async def watch(self, path: str, version: str, **query: str) -> AsyncGenerator[tuple[str, Object]]:
         """Yield the type and object of each event after a resource version, until the server ends the watch."""
         query |= {"watch": "true", "allowWatchBookmarks": "true"}
         query |= {"resourceVersion": version, "timeoutSeconds": str(WATCH_TIMEOUT_S)}

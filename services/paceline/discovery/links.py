@@ -4,8 +4,6 @@ Tasks queued in one event-loop iteration are sent as one message. Each connectio
 that cleans up after the old stream does not touch the sessions of the new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
@@ -13,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Itera
 from contextlib import suppress
 from functools import partial
 from importlib import metadata
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import grpc
 from paceline_client.transport import describe_grpc_error
@@ -70,11 +68,9 @@ _CONNECTION_ERRORS = (asyncio.InvalidStateError, grpc.aio.BaseError, OSError, Ti
 
 Info = VerifierInfo | DraftInfo
 Task = DraftTask | VerifyTask | Commits | Trees
-TaskT = TypeVar("TaskT", bound=Task)
-TaskT_contra = TypeVar("TaskT_contra", bound=Task, contravariant=True)
 
 
-class WorkerAdapter(Protocol[TaskT_contra]):
+class WorkerAdapter[TaskT: Task](Protocol):
     """The RPCs and message encoding of one link, which depend on its worker's kind and release."""
 
     @property
@@ -86,7 +82,7 @@ class WorkerAdapter(Protocol[TaskT_contra]):
         """Fetch everything that the router needs before it can use the worker. Raises PacelineError."""
         ...
 
-    def encode(self, router_id: str, tasks: Sequence[TaskT_contra]) -> Any: ...
+    def encode(self, router_id: str, tasks: Sequence[TaskT]) -> Any: ...
 
     def receive(self, address: str, message: Any, start: float) -> int:
         """Handle a result message and return the number of sessions in it."""
@@ -107,7 +103,7 @@ class Listener(Protocol):
         ...
 
 
-class Link(Generic[TaskT]):
+class Link[TaskT: Task]:
     """Keeps one worker connected from ``start`` to ``close``.
 
     Args:
@@ -355,8 +351,6 @@ def error_of(error: grpc.aio.AioRpcError) -> PacelineError:
     return converted
 
 
-T = TypeVar("T")
-
 MAX_TOKENIZER_BYTES = 64 * 1024 * 1024
 MAX_CODECS = 64
 # Drafts are only used by a verifier with the same sampler, and the verifiers with these are refused (TargetService).
@@ -560,7 +554,7 @@ def from_verify_results(
     return results, wire.from_step(message.step)
 
 
-def _decode_results(
+def _decode_results[T](
     results: Iterable[Any], read: Callable[[Any], T], fallback: Callable[[Fence], T], warn: RateLimitedLogger
 ) -> Iterator[T]:
     for result in results:

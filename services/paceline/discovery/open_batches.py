@@ -1,7 +1,5 @@
 """Opens the sessions that reach one worker together in a single RPC, which costs more than opening a session does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -49,7 +47,7 @@ class OpenBatcher:
         batch.request.more.append(request)
         try:
             more = (await asyncio.shield(batch.response)).more
-        except (Unavailable, DeadlineExceeded):
+        except Unavailable, DeadlineExceeded:
             raise
         except PacelineError:  # it concerns the first session
             return None

@@ -5,8 +5,6 @@ new ones, unnoticed by clients. Only the first routers of a new revision wait, a
 router that replaces an evicted one, or adds capacity, starts at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 A registry whose backend is unreachable logs the error and yields nothing, so the last list stays in effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 from collections.abc import AsyncGenerator
@@ -18,7 +16,7 @@ from paceline.types.workers import Member, Side
 
 async def members(
     config: RouterConfig, trust: Trust, on_redis_state: heartbeats.OnState | None = None
-) -> AsyncGenerator[frozenset[Member], None]:
+) -> AsyncGenerator[frozenset[Member]]:
     """Yield the static workers immediately, then their union with the registry's workers on every update."""
     pools = (Side.VERIFIER, config.verifiers), (Side.DRAFT, config.drafts)
     static = frozenset(Member(side, address) for side, addresses in pools for address in addresses)

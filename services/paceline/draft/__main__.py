@@ -1,7 +1,5 @@
 """``python -m paceline.draft``: one draft worker."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.config.draft import DraftConfig

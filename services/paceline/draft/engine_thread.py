@@ -1,14 +1,10 @@
 """The thread on which a draft worker loads and runs all of its models."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.runtime.threads.compute import ComputeThread
-
-T = TypeVar("T")
 
 LOAD_LIMIT_S = 1800.0
 
@@ -20,13 +16,13 @@ class EngineThread(ComputeThread):
         super().__init__("engine")
         self._last_load: asyncio.Future[Any] | None = None
 
-    async def load(self, work: Callable[[], T]) -> T:
+    async def load[T](self, work: Callable[[], T]) -> T:
         """Run slow work. The time limits of later jobs begin when it ends, even if this call is cancelled."""
         result = self.start(work, limit_s=LOAD_LIMIT_S)
         self._last_load = self.start(lambda: None, limit_s=LOAD_LIMIT_S)  # ``result`` would keep the model alive
         return await result
 
-    async def run(self, work: Callable[[], T], *, limit_s: float | None = None) -> T:
+    async def run[T](self, work: Callable[[], T], *, limit_s: float | None = None) -> T:
         while self._last_load is not None and not self._last_load.done():
             await asyncio.wait([self._last_load])
         return await super().run(work, limit_s=limit_s)

@@ -1,7 +1,5 @@
 """Loads a draft model on vLLM or on the native engine."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import ExitStack
 from typing import Protocol, runtime_checkable

@@ -4,8 +4,6 @@ An offer (an empty chunk) or a chunk after a gap gets a reply with the position 
 requested again with exponential backoff, so that sessions that do not fit together do not evict each other every round.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

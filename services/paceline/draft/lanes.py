@@ -1,7 +1,5 @@
 """Each drafter's queue of work, and the execution of its batches."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

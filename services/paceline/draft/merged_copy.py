@@ -3,8 +3,6 @@
 Its weights hold what tenants wrote, so nothing made from them may stay on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -3,8 +3,6 @@
 python -m paceline.draft.merging BASE_FOLDER ADAPTER_FOLDER FOLDER ENGINE_JSON PARENT_PID
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

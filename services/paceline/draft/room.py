@@ -1,7 +1,5 @@
 """Divides a device's free memory among learned versions."""
 
-from __future__ import annotations
-
 import gc
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The gRPC layer of a draft worker: converts messages, calls ``DraftWorker`` and runs its lanes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Loads and runs a draft worker, once ``python -m paceline.draft`` has reserved its port."""
 
-from __future__ import annotations
-
 import uuid
 from contextlib import closing
 from functools import partial

@@ -1,7 +1,5 @@
 """Per-session state of a draft worker: fencing, an advisory copy of the tokens, and the current round."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -8,8 +8,6 @@ Drafters never wait for Redis, so a completion may arrive a few rounds into a se
 times out is dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

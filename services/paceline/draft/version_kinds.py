@@ -1,7 +1,5 @@
 """How each kind of learned version is sized, prepared and built."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable

@@ -9,8 +9,6 @@ Each drafter has its own lane with at most one batch running, so an n-gram looku
 except ``run`` are called from one thread. Times are seconds on a single monotonic clock.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 

@@ -9,8 +9,6 @@ In rejection mode the choice is made before the model draws anything. A guardrai
 drafters separately, and the others then compete without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Tracks a draft model's KV cache: rollback of rejected drafts, eviction, and prefix caching within a tenant."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

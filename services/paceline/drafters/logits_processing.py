@@ -1,7 +1,5 @@
 """Applies a request's logit processing to drafts. Drafts match the target's samples only if both apply it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.drafters.interface import DraftSession

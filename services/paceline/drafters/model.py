@@ -18,8 +18,6 @@ drafts are cut afterwards. Sessions with logits processors or rejection sampling
 Between calls it can draft ahead for sessions whose rounds do not wait; see ``ahead``.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence

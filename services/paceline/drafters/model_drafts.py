@@ -1,7 +1,5 @@
 """A draft model's drafts in progress, and the engine steps that extend them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

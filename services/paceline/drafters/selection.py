@@ -1,7 +1,5 @@
 """Which drafters a draft worker's configuration offers and uses. Loads none of them."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@ Moving the cut costs a new prefill, so it moves rarely and in large strides. It 
 one document, the turns of a chat and a resumed session therefore mostly find their text in the prefix cache.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import replace

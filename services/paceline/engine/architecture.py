@@ -5,8 +5,6 @@ It runs in a subprocess, because it imports torch and transformers:
     python -m paceline.engine.architecture FOLDER LAYERS|all
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

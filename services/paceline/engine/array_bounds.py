@@ -4,8 +4,6 @@ Before 1.9, llguidance builds a rule for each item of a bounded array, and check
 pins such a version, and schema generators write ``"maxItems": 2147483647`` for an array without a bound.
 """
 
-from __future__ import annotations
-
 import re
 from importlib.metadata import version
 

@@ -4,8 +4,6 @@ A query tile is a fixed index of consecutive rows of one session. Tiling and buc
 together, and never change a row's result.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The storage format of hidden states."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Extends many sequences of a draft model by several tokens in one call, with arrays as input and output."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """Prints the engine's part of ``paceline doctor`` as JSON. It is a subprocess, because the CLI never imports torch."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import asdict

@@ -5,8 +5,6 @@ python -m paceline.engine.convert pickled SOURCE_FOLDER TARGET_FOLDER
 python -m paceline.engine.convert tokenizer SOURCE_FOLDER TARGET_FOLDER
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Checks a device name against this machine."""
 
-from __future__ import annotations
-
 import torch
 
 from paceline.types.errors import InvalidRequest

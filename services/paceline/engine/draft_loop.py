@@ -4,8 +4,6 @@ Each step's tokens are the next step's input without leaving the device. Positio
 on them, so the host prepares and enqueues a step while the device still computes the previous one.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain

@@ -7,8 +7,6 @@ because that is what the model was trained on.
 A mask depends only on the grammar and the committed tokens, so neither drafts nor a failover can change it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -82,7 +80,7 @@ def _json_grammar(schema: str) -> str:
     """Compile a schema, with our whitespace rule unless the schema sets its own."""
     try:
         options = json.loads(schema).get("x-guidance", {}).keys()
-    except (AttributeError, ValueError, RecursionError):  # llguidance reports invalid schemas better
+    except AttributeError, ValueError, RecursionError:  # llguidance reports invalid schemas better
         options = set()
     if options & {"whitespace_flexible", "whitespace_pattern"}:
         return str(LLMatcher.grammar_from_json_schema(schema))

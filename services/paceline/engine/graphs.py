@@ -4,8 +4,6 @@ A graph repeats fixed kernels on fixed addresses. Inputs are therefore padded to
 copied into static buffers. Only ``CudaCapture`` needs a GPU.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Every step streams through the weights and the KV cache, so they are kept in hug
 operating system commits the memory when it is first written.
 """
 
-from __future__ import annotations
-
 import mmap
 import re
 from contextlib import suppress

@@ -7,8 +7,6 @@ bookkeeping and may be called from another thread during a step, ``admit`` and `
 in that step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Keeps one session's failure from failing the rest of its batch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Builds the torch engine for a local model: from the weight cache, or else by packing and checking it."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Iterator, Sequence

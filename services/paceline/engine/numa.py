@@ -4,8 +4,6 @@ Linux puts a page on the node of the thread that first touches it. One thread lo
 them, so without a policy a step would be limited to one node's memory bandwidth.
 """
 
-from __future__ import annotations
-
 import ctypes
 import platform
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """The numerics class: a hash of everything that can change a logit or a sampled token."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from importlib.metadata import version

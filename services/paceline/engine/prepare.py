@@ -1,7 +1,5 @@
 """Adapts a Hugging Face model to a backend: routes its attention, fuses its layers and replaces its linear layers."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Load-time checks that run a model to learn its attention shapes and to test its batch invariance."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The processors behind a torch device."""
 
-from __future__ import annotations
-
 import torch
 
 from paceline.runtime.machine.resources import local_resources

@@ -10,8 +10,6 @@ An *output* is what one step samples for a request: the accepted drafts and one 
 tokens whatever the drafts were, so it does no harm if an update arrives too late for a step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol

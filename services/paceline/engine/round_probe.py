@@ -4,8 +4,6 @@ A broken injection of drafts changes no text: the engine only stops accepting th
 drafts, and then requires that the same tokens are accepted as drafts.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,10 +1,8 @@
 """A round engine's requests: their text, how far they may run, their drafts and their masks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from paceline.engine.interface import EngineInfo
 from paceline.engine.round_engine import BatchUpdate, ChosenDrafts, Grant, NewRequest
@@ -66,10 +64,7 @@ class RoundRequest:
         return NO_DRAFTS
 
 
-RequestT = TypeVar("RequestT", bound=RoundRequest)
-
-
-class RoundRequests(Generic[RequestT]):
+class RoundRequests[RequestT: RoundRequest]:
     """Applies a verifier's updates. ``forget`` frees what the engine holds for a request that was closed or failed."""
 
     def __init__(

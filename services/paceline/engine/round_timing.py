@@ -1,7 +1,5 @@
 """Times a ``RoundEngine``'s steps at start-up, so that it can price drafts from its first request."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

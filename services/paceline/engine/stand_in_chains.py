@@ -1,7 +1,5 @@
 """The ``ChainStepper`` of the fake and replay engines, which stand in for a GPU."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,11 +1,8 @@
 """Turns a step's logits into its result: sampling, logprobs and per-row errors. Shared by all engines."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -18,8 +15,6 @@ from paceline.sampling.logprobs import batch_logprobs
 from paceline.sampling.sampler import NO_TOKEN, FastSampler, Row
 from paceline.sampling.suppression import suppressing
 from paceline.types.params import NOTHING_SUPPRESSED, SuppressedTokens
-
-T = TypeVar("T")
 
 
 def _sampler_rows(piece: Slice) -> list[Row]:
@@ -136,7 +131,7 @@ def _errors(plan: StepPlan, tokens: Sequence[int], failures: Mapping[int, Except
     return tuple(errors)
 
 
-def _split(plan: StepPlan, values: Sequence[T]) -> tuple[tuple[T, ...], ...]:
+def _split[T](plan: StepPlan, values: Sequence[T]) -> tuple[tuple[T, ...], ...]:
     ends = accumulate((piece.samples for piece in plan.slices), initial=0)
     return tuple(tuple(values[start:end]) for start, end in pairwise(ends))
 

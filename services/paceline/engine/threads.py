@@ -1,7 +1,5 @@
 """Sets the number of compute threads, which torch and the kernels share."""
 
-from __future__ import annotations
-
 import os
 
 import torch

@@ -12,8 +12,6 @@ The times that an earlier start stored are checked briefly. A faster step dispro
 the machine may be busy now. Disproved times that there is no budget to measure again are scaled like the others.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Sequence

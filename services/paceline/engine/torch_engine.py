@@ -5,8 +5,6 @@ row's logits are bitwise independent of the batch, the verification length and t
 guarantees this for matmuls and attention, and the rest of a transformer works row by row.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Copies to a device that do not make the host wait for it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Reads an earlier report, and checks that a new run can be compared with it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path

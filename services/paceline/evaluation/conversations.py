@@ -1,7 +1,5 @@
 """Runs prompts against a cluster, recording every round."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import Any, Literal

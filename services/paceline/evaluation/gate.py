@@ -1,7 +1,5 @@
 """Compares the report of a run with its baseline."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Task scores: chooses the scorer and the references, and applies them to the replies of an evaluation."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Plots of conditional and cumulative acceptance by draft position."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Evaluation results, as text tables and as JSON."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Writes the JSON report of an evaluation without destroying any of its inputs."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """The reader of answer files, which hold the reference answer to each prompt of another file."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Replaces a file so that readers see either all of the old content or all of the new."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The file is append-only, so a line number identifies a completion permanently.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """The reader of files that hold a single JSON object."""
 
-from __future__ import annotations
-
 from itertools import islice
 from pathlib import Path
 from typing import Any

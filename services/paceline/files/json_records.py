@@ -1,7 +1,5 @@
 """Streams the records of JSON Lines, or the elements of one JSON array, in constant memory."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

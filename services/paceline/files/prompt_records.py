@@ -1,7 +1,5 @@
 """Converts one record of a prompts file, in any supported schema, to a Prompt."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ for prompt in read_prompts(path, limit=100):
     print(prompt.label, prompt.messages(), prompt.references)
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

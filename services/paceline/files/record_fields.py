@@ -3,8 +3,6 @@
 Field names are in the form that ``normalise_name`` returns.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The reader of files that hold a JSON schema."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -5,8 +5,6 @@ records the line and the spelling of each value. As in YAML 1.2, ``010`` is ten 
 Errors never quote a value, which may be a password.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -115,7 +113,7 @@ def parse_yaml(text: str, source: str, limits: YamlLimits = DEFAULT_LIMITS, *, s
         raise YamlError(f"line {_line_at(text, error.position)}: found a control character") from None
     except YamlError:
         raise
-    except (ValueError, OverflowError):  # the scanner passes escapes to chr() unchecked
+    except ValueError, OverflowError:  # the scanner passes escapes to chr() unchecked
         line = _line_at(text, max(0, text.find("\\U")))
         raise YamlError(f"line {line} or later: found an invalid escape sequence or directive") from None
 

@@ -1,7 +1,5 @@
 """Streams the rows of a CSV file, and finds its separator and header."""
 
-from __future__ import annotations
-
 import csv
 import re
 import unicodedata

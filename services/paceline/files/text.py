@@ -1,7 +1,5 @@
 """Decodes a text file as a stream, whatever its byte-order mark and line ends."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

@@ -1,7 +1,5 @@
 """Identifies the columns of a traffic trace by their names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Literal

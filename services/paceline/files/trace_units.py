@@ -1,7 +1,5 @@
 """Detects the unit of a traffic trace's numeric times."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

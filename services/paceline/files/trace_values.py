@@ -1,7 +1,5 @@
 """Parses the times and token counts of a traffic trace."""
 
-from __future__ import annotations
-
 import math
 import re
 import unicodedata
@@ -62,7 +60,7 @@ class ValueParser:
                 return datetime.fromisoformat(text)
             text = re.sub(r"^(\d{4})[/.](\d\d)[/.](\d\d)", r"\1-\2-\3", text.upper())
             return datetime.fromisoformat(re.sub(r" ?(UTC|GMT)$", "Z", text))
-        except (ValueError, re.error):  # the latter is for a format that repeats a directive
+        except ValueError, re.error:  # the latter is for a format that repeats a directive
             raise ValueProblem(_FORMAT_HINT) from None
 
     def _number(self, value: object, ambiguous_marks: str) -> float:
@@ -72,7 +70,7 @@ class ValueParser:
             number = float(self._plain_digits(value, ambiguous_marks) if isinstance(value, str) else value)
         except ValueProblem:
             raise
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise ValueProblem(_FORMAT_HINT if isinstance(value, str) and _DATE.match(value) else "") from None
         if not math.isfinite(number):
             raise ValueProblem

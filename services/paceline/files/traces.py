@@ -1,7 +1,5 @@
 """The reader of traffic traces, in CSV or JSON. ``docs/files.md`` describes the formats."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from array import array

@@ -8,8 +8,6 @@ error_rate     the fraction of a window of responses that failed on the server s
 spending       the tokens committed or wasted as drafts in the last hour are at most the limit
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 

@@ -7,8 +7,6 @@ this model one long, hard session is weak evidence and many are strong. A sessio
 because real traffic has heavier tails than the model and a caller may send unpredictable text on purpose.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import reduce

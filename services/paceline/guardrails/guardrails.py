@@ -13,8 +13,6 @@ reports decisions without applying them. Actions change only the speed of genera
 one by merging what the others ``export`` (see ``state``).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

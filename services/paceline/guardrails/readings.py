@@ -1,7 +1,5 @@
 """The input and output of detectors and canary trials."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from paceline.speculation.steering import Scope

@@ -1,7 +1,5 @@
 """Schema of the guardrails file."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Literal, Self

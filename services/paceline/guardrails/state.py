@@ -5,8 +5,6 @@ into its own state and writes the result back. An update lost to a concurrent wr
 written again by any replica that knows it. Times are Unix times.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Literal
 

@@ -8,8 +8,6 @@ The candidate is promoted if it yields more tokens per round and is not shown to
 yields fewer, is slower, or is not better after ``max_sessions``. The sessions of all replicas count together.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import NamedTuple

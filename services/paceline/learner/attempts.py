@@ -3,8 +3,6 @@
 The count is kept in the run's folder, because a container that runs out of memory loses the learner with its cycle.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from paceline.learner.run import Run, RunRecord, remove

@@ -1,7 +1,5 @@
 """One training cycle: capture, train, evaluate. It has its own process, so that an idle learner holds no model."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

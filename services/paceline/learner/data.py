@@ -4,8 +4,6 @@ Hidden states are recomputed from tokens. That works for every verifier engine, 
 cache, as live capture would.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

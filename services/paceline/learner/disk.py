@@ -1,7 +1,5 @@
 """Keeps the cycles' training data within the disk limit."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

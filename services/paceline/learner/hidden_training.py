@@ -1,7 +1,5 @@
 """Trains a hidden-state drafter in a cycle."""
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Sequence

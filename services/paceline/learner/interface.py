@@ -1,7 +1,5 @@
 """What a cycle needs from each kind of drafter that it can train."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 All progress is in the folder and every step can be repeated, so a kill or a full disk only delays the loop.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

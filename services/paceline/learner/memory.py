@@ -1,7 +1,5 @@
 """Stops a cycle that cannot fit, before the kernel does. In a container, that would end the learner too."""
 
-from __future__ import annotations
-
 from paceline.config.learner import LearnerConfig
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.kv_cache.host_memory import available_bytes

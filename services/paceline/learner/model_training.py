@@ -1,7 +1,5 @@
 """Fine-tunes a draft model in a cycle. It learns from the recorded text alone, so the target is never loaded."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """General text to train on beside the traffic, which by itself would make a drafter forget what it knew."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

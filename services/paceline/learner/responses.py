@@ -1,12 +1,9 @@
 """Reads recorded responses, and divides them between training and evaluation."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from paceline.files import completions
 from paceline.files.completions import CapturedCompletion
@@ -14,8 +11,6 @@ from paceline.learner.run import CacheSummary
 from paceline.learner_store.state import LearningState
 from paceline.learner_store.traffic import TrafficFile, list_traffic
 from paceline.types.errors import InvalidRequest
-
-T = TypeVar("T")
 
 TRAINING, HELD_OUT = "training", "held-out"
 MIN_RESPONSES = {HELD_OUT: 4, TRAINING: 1}  # distinct ones, in each cycle
@@ -115,7 +110,7 @@ def summarise(selected: Mapping[str, Sequence[Response]]) -> CacheSummary:
     )
 
 
-def evaluated(held_out: Sequence[T]) -> Sequence[T]:
+def evaluated[T](held_out: Sequence[T]) -> Sequence[T]:
     """Return an even selection of bounded size, or nothing if there are too few to judge by."""
     if len(held_out) < MIN_RESPONSES[HELD_OUT]:
         return ()
@@ -123,7 +118,7 @@ def evaluated(held_out: Sequence[T]) -> Sequence[T]:
     return [held_out[index * len(held_out) // count] for index in range(count)]
 
 
-def with_replay(new: Sequence[T], earlier: Sequence[T]) -> list[T]:
+def with_replay[T](new: Sequence[T], earlier: Sequence[T]) -> list[T]:
     """Earlier traffic is replayed so that it is not forgotten, but however much there is, a quarter or more is new."""
     num_repeats = len(earlier) // (_MAX_EARLIER_PER_NEW * len(new))
     return [*new, *earlier, *list(new) * num_repeats]

@@ -1,7 +1,5 @@
 """The on-disk state of a training cycle. The learner polls it for progress, and a restarted cycle resumes from it."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import ClassVar, Self
@@ -21,7 +19,7 @@ class RunRecord(StrictConfig):
     def read(cls, folder: Path) -> Self | None:
         try:
             return cls.model_validate_json((folder / cls.file_name).read_bytes())
-        except (FileNotFoundError, NotADirectoryError, ValueError):
+        except FileNotFoundError, NotADirectoryError, ValueError:
             return None
 
     def write(self, folder: Path) -> None:

@@ -1,7 +1,5 @@
 """Takes over the folder and runs the loop."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

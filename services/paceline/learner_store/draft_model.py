@@ -1,7 +1,5 @@
 """Which draft model the learner fine-tunes."""
 
-from __future__ import annotations
-
 from paceline.config.draft import DraftConfig
 from paceline.drafters.selection import auto_model
 from paceline.engine.loader import resolver

@@ -1,7 +1,5 @@
 """The layout of the learner's folder. Everything here blocks, and may raise OSError."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json

@@ -3,8 +3,6 @@
 The draft model is no part of it: `paceline serve` may choose another at each start, and recorded text suits them all.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

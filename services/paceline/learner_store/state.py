@@ -4,8 +4,6 @@ canary ──▶ serving ──▶ superseded      at most one version is the ca
    └──────────┴──────▶ rolled_back     any version can turn out to be corrupt
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Literal, Self
 

@@ -1,7 +1,5 @@
 """Recorded responses, as small completions files. Their names tell enough to count and prune them unread."""
 
-from __future__ import annotations
-
 import re
 import time
 import uuid

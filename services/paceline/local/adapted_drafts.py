@@ -1,7 +1,5 @@
 """The drafts that ``paceline adapt`` has made on this machine: for each target, the best one of each base model."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

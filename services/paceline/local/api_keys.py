@@ -1,7 +1,5 @@
 """The API keys that a local cluster is given directly, instead of in a keys file."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Resolves ``--draft-model auto`` to the checkpoint's own head, a published drafter or the best usable draft model."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 An unusable tier is reported once and the cluster runs without it. Each verifier still has its memory tier.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

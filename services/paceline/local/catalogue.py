@@ -3,8 +3,6 @@
 A family is recognised by the target's name alone. If the tokenizers differ after all, the drafts are translated.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ parent dies, even by SIGKILL. Both output streams go to one log file, so no pipe
 output survives a crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

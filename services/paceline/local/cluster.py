@@ -6,8 +6,6 @@
 ``LocalWorkers`` is the same without the router.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

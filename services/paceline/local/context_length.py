@@ -1,7 +1,5 @@
 """Checks a requested context length against the model, before its weights are downloaded."""
 
-from __future__ import annotations
-
 import os
 
 from paceline.config.verifier import TargetEngineConfig

@@ -1,7 +1,5 @@
 """The outcome of ``--draft-model auto``, and the changes to a specification that each kind of outcome makes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Fetches the drafters that ``--draft-model auto`` considers. One that cannot be had is passed over, not an error."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@ A step reads the weights once and multiplies them by each row, so its time follo
 fitted on two AVX2 cores. The ranking uses them everywhere, so that replicas on different nodes choose alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 

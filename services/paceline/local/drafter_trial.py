@@ -4,8 +4,6 @@ A head with wrong or damaged weights never changes the text, so only its accepta
 was trained on other text, such as answers without reasoning.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

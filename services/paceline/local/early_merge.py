@@ -3,8 +3,6 @@
 The draft is chosen only afterwards, so this is a guess. A wrong one leaves a folder that later targets can use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

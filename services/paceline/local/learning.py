@@ -1,7 +1,5 @@
 """The settings with which the services of a local cluster learn from its traffic."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, cast

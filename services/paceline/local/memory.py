@@ -4,8 +4,6 @@ Workers load concurrently and touch their KV pages only later, so each would cou
 ``gpu.plan`` divides the GPUs of a cluster that uses vLLM.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from bisect import bisect_right

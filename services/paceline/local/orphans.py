@@ -1,7 +1,5 @@
 """The first process of a container inherits every orphan, such as those of a crashed router, and must reap them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

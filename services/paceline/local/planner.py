@@ -1,7 +1,5 @@
 """Decides what a local cluster runs before it starts: its models, their devices and their memory."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property

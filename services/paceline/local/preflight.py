@@ -1,7 +1,5 @@
 """Downloads a local cluster's models and checks them, before any process starts."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress

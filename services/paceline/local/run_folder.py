@@ -1,7 +1,5 @@
 """The folder with a cluster's logs, configurations and tokens. All but the logs are written again if deleted."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

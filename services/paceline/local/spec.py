@@ -1,7 +1,5 @@
 """The specification of a local cluster, and the service configurations derived from it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Starts a cluster's child processes concurrently and stops them in stages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ The pools share the cores, since a session's draft and verify steps alternate; a
 vLLM keeps cores of its own, since its GPUs would idle while it waits for one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,19 +1,15 @@
 """Reads what a local cluster must know from vLLM's arguments. Imports neither vLLM nor torch."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from decimal import Decimal
-from typing import TypeVar
 
 from paceline.types.errors import InvalidRequest
 
 LONGEST_THAT_FITS = -1  # as a context length
-_Number = TypeVar("_Number", int, float)
 
 
 def runs_on_cpu(release: str | None) -> bool:
@@ -57,7 +53,7 @@ def utilization(args: Sequence[str]) -> float | None:
     return share
 
 
-def _positive(args: Sequence[str], parse: Callable[[str], _Number], *names: str) -> _Number | None:
+def _positive[Number: (int, float)](args: Sequence[str], parse: Callable[[str], Number], *names: str) -> Number | None:
     if (text := value_of(args, *names)) is None:
         return None
     with suppress(ValueError):

@@ -5,8 +5,6 @@ with other routers through ``router.affinity_index``. Evictions are not tracked:
 that any other verifier would also have needed.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Hashable, Mapping, Sequence

@@ -9,8 +9,6 @@ so idling earns no credit.
 and among them the shortest prefill, which lets the most meet the target. Late ones follow oldest first.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import insort
 from collections import defaultdict

@@ -10,8 +10,6 @@ capped at ``max_tokens``. The charge is corrected later, so ``max_tokens`` canno
 There is no I/O and no clock, and each decision scans only the tenants that have requests.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 A router sees only its own requests. Those of other routers show in the measured speeds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Hashable, Mapping, Sized
 from dataclasses import dataclass

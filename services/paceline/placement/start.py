@@ -3,8 +3,6 @@
 A verifier gets only enough prefills to stay busy. All others stay at the router, where their order can still change.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A request's place in the fair queue. Times are seconds on the caller's clock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@ The header holds the key so that a misplaced record is detected. Tiers treat rec
 them with ``unseal``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Sequence

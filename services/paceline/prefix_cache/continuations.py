@@ -3,8 +3,6 @@
 It omits the tenant, which scopes who may read it, and holds only digests and the last tokens of the prompt.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from array import array

@@ -4,8 +4,6 @@ All file I/O runs in threads: each folder has one that writes and scans, and a f
 in bytes and time. After a failure, reads and writes back off separately, so a full disk still serves reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -16,7 +14,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
-from typing import TypeVar
 
 from paceline.prefix_cache.blocks import Buffer, Record, record_nbytes
 from paceline.prefix_cache.pool import PAGE_BYTES
@@ -33,7 +30,6 @@ BACKOFF_S = 10.0
 SCAN_INTERVAL_S = 10.0
 MAX_INDEX_BATCH = 256  # entries per call, which occupies the event loop and has one time budget
 
-T = TypeVar("T")
 _IndexUpdates = Mapping[bytes, RecordLocation | None]
 
 
@@ -197,7 +193,7 @@ class DiskStore:
             job.add_done_callback(partial(self._result, disk.writer))
         return job
 
-    async def _wait(self, jobs: Sequence[asyncio.Future[T]]) -> None:
+    async def _wait[T](self, jobs: Sequence[asyncio.Future[T]]) -> None:
         """Wait for the jobs, and cancel those that exceed the timeout."""
         try:
             if jobs:
@@ -206,7 +202,7 @@ class DiskStore:
             for job in jobs:
                 job.cancel()
 
-    def _result(self, pool: _IOPool, job: asyncio.Future[T]) -> T | None:
+    def _result[T](self, pool: _IOPool, job: asyncio.Future[T]) -> T | None:
         """Return a finished job's result. If it failed or timed out, back off and return None."""
         if job.cancelled():
             self.counts.timed_out += 1
@@ -263,7 +259,7 @@ class _IOPool:
         self._queued_bytes = 0
         self._lock = threading.Lock()
 
-    def submit(self, num_bytes: int, work: Callable[[], T]) -> asyncio.Future[T] | None:
+    def submit[T](self, num_bytes: int, work: Callable[[], T]) -> asyncio.Future[T] | None:
         """Return None if the queue is full or the pool is closed."""
         with self._lock:
             if self._queued_bytes and num_bytes and self._queued_bytes + num_bytes > self._max_queued_bytes:
@@ -279,7 +275,7 @@ class _IOPool:
     def close(self) -> None:
         self._executor.shutdown(wait=False, cancel_futures=True)
 
-    def _on_done(self, num_bytes: int, _: Future[T]) -> None:
+    def _on_done[T](self, num_bytes: int, _: Future[T]) -> None:
         with self._lock:
             self._queued_bytes -= num_bytes
 

@@ -12,8 +12,6 @@ This is a segmented LRU (Karedla et al., 1994) with the ghost list of 2Q (Johnso
 It is deterministic and uses no clock.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass, field

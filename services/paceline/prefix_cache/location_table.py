@@ -4,8 +4,6 @@ A folder of 2 TB has up to two million records. A dict would spend two objects o
 rehashes them all. This table packs a few entries into each bucket, and grows by one bucket at a time (linear hashing).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, MutableMapping
 

@@ -1,7 +1,5 @@
 """Maintenance of a segment folder: list, verify and collect garbage. Safe while the folder is in use."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The host memory cache tier, directly below the engine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

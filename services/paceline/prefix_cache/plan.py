@@ -1,7 +1,5 @@
 """Capacity estimates for a prefix cache on disk."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 INDEX_ENTRY_BYTES = 128

@@ -3,8 +3,6 @@
 Faulting in fresh memory costs more than the disk or socket read that fills it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import threading
 

@@ -3,8 +3,6 @@
 Each record is self-describing and has its own key, so Redis may evict any of them independently.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ the record's key, length and creation time under a checksum. Two flag bytes afte
 ``dropped``, may be set later by any process. Everything else is append-only.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

@@ -12,8 +12,6 @@ They keep their order, so a parent block still precedes its children. Reads by a
 that are never read cannot flush those that are.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """Interfaces of the remote cache tiers: key-value stores that may lose any record at any time."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ is slower than recomputing is skipped, and probed with background reads, at inte
 Engine steps never wait for writes. Each store has a bounded write queue; overflow is dropped and counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -20,7 +18,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from dataclasses import asdict, dataclass
 from enum import Enum
 from itertools import takewhile
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from paceline.prefix_cache.blocks import KEY_BYTES, Buffer, CorruptRecordError, unchecked_payload, unseal
 from paceline.prefix_cache.memory import MemoryTier
@@ -41,8 +39,6 @@ MIN_FETCH_LIMIT_S = 0.1  # a GPU computes a block in a millisecond, which any pa
 FIRST_RETRY_S = 0.02  # until the first probe of a slow store; one slow sample is usually noise
 RETRY_S = 10.0
 CHECKED_KEYS = 32  # of a reused prefix that a store should have; if one is missing, all are checked
-
-T = TypeVar("T")
 
 
 class WritePolicy(Enum):
@@ -283,7 +279,7 @@ class Tier:
         for key in keys:
             self._written.pop(key, None)
 
-    async def _guarded(self, operation: Awaitable[T], fallback: T) -> T:
+    async def _guarded[T](self, operation: Awaitable[T], fallback: T) -> T:
         """Stores must not raise. If one does, fail only this operation, not the request or the process."""
         try:
             return await operation
@@ -372,7 +368,7 @@ class TieredCache:
         in_stores = await asyncio.gather(*(tier.contains(keys) for tier in self.tiers))
         return [key in self.memory or any(found) for key, *found in zip(keys, *in_stores, strict=True)]
 
-    async def read(self, found: PrefixMatch, owner: str) -> AsyncGenerator[list[Payloads], None]:
+    async def read(self, found: PrefixMatch, owner: str) -> AsyncGenerator[list[Payloads]]:
         """Yield the matched payloads in batches, stopping at a block that is missing or now faster to recompute."""
         count = 0
         for payloads in self._from_memory(found.links[: found.num_in_memory]):
@@ -399,7 +395,7 @@ class TieredCache:
             if len(loaded) < len(batch_links):
                 return
 
-    async def _from_stores(self, found: PrefixMatch, owner: str) -> AsyncGenerator[list[Payloads], None]:
+    async def _from_stores(self, found: PrefixMatch, owner: str) -> AsyncGenerator[list[Payloads]]:
         """Choose a store per batch, so that a slow one costs one batch and others can supply what it lost."""
         links, num_in_store = found.links[found.num_in_memory :], dict(found.num_in_store)
         end, batch = 0, 1

@@ -1,7 +1,5 @@
 """Redis server addresses, and redis-py clients for them with bounded timeouts and retries."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -75,7 +73,7 @@ class Address:
                 server._blocking_connection(1.0)  # noqa: SLF001  # rejects unknown options
         except UrlError as error:
             hint = str(error)
-        except (ValueError, TypeError, AttributeError, LookupError, RedisError):  # these may quote a password
+        except ValueError, TypeError, AttributeError, LookupError, RedisError:  # these may quote a password
             hint = OPTIONS_HINT
         else:
             return address

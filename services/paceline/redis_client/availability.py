@@ -1,7 +1,5 @@
 """Which of this process's uses of Redis are failing. Clients enrol themselves, so the metrics can miss none."""
 
-from __future__ import annotations
-
 from typing import Protocol
 from weakref import WeakSet
 

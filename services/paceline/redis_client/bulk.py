@@ -7,8 +7,6 @@ nothing and acquires the GIL only once.
 After any exception a connection may still deliver part of an old reply, so it must be closed and never reused.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

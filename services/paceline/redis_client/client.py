@@ -5,8 +5,6 @@ redis-py owns the slot map and executes small commands, following redirects. KV 
 node. All recovery happens in one background task, so no request waits for it and idle clients recover too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

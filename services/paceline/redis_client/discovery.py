@@ -1,14 +1,12 @@
 """Inspects a Redis server: its mode, version, configuration and memory use."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from redis.asyncio import Redis
 from redis.exceptions import ResponseError
@@ -19,8 +17,6 @@ from paceline.redis_client.locator import PrimaryLocator
 
 REPLICA_BUFFER_BYTES = 1 << 30
 SETTINGS = ("lazyfree-lazy-eviction", "client-output-buffer-limit", "cluster-require-full-coverage")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +88,7 @@ def usage(address: Address, deadline: float) -> ServerUsage:
     return ServerUsage(info["used_memory"], info.get("maxmemory", 0), num_keys)
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in a thread of its own, since the caller's thread may already have an event loop."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, coroutine).result()

@@ -1,7 +1,5 @@
 """Values under prefixed Redis keys. Each key is independent: nothing is scanned, and Redis may evict any of them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

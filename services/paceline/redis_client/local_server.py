@@ -3,8 +3,6 @@
 It listens on a Unix socket in a private folder, persists nothing and evicts keys when full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -4,8 +4,6 @@ Errors alone do not reveal a failover: a replaced primary may keep its connectio
 After ``SENTINEL FAILOVER`` it does so for about ten seconds. redis-py asks Sentinel only when it opens a connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import deque
@@ -72,6 +70,6 @@ class PrimaryLocator:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 found = await loop.run_in_executor(self._resolver, socket.getaddrinfo, host, None)
-        except (OSError, UnicodeError):  # open connections outlive a DNS outage, and new ones report it themselves
+        except OSError, UnicodeError:  # open connections outlive a DNS outage, and new ones report it themselves
             return frozenset()
         return frozenset(str(entry[4][0]) for entry in found)

@@ -1,7 +1,5 @@
 """A small Redis hash shared between machines. It serves CLI commands, so failures raise instead of being misses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any

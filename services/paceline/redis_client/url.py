@@ -4,8 +4,6 @@ A password with an unescaped ``/``, ``?`` or ``#`` spills into the host, port, p
 a URL is therefore refused even if it is well-formed, and errors have fixed texts. redis-py parses the options.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any

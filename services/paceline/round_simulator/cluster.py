@@ -3,8 +3,6 @@
 Steps, ``Overheads`` and ``ServiceTimes`` take simulated time. Nothing else does, so runs are repeatable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Virtual time: a queue of timed actions, and a device that its jobs share."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,9 +1,7 @@
 """The workers' service loops in virtual time. ``run`` starts a step or a batch, and later calls ``finish``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.draft.worker import DraftWorker
@@ -14,7 +12,6 @@ from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import PREEMPT_IDLE_S
 from paceline.verifier.verifier import StepOutput
 
-ResultT = TypeVar("ResultT")
 SendVerdicts = Callable[[str, list[VerifyResult], StepReport], None]  # to a router id
 SendDrafts = Callable[[str, list[DraftResult | Trees]], None]
 
@@ -106,7 +103,7 @@ class DraftWorkerLoop:
             self._send(router_id, results)
 
 
-def _by_router(routed: Iterable[tuple[str, ResultT | None]]) -> Iterable[tuple[str, list[ResultT]]]:
+def _by_router[ResultT](routed: Iterable[tuple[str, ResultT | None]]) -> Iterable[tuple[str, list[ResultT]]]:
     grouped: dict[str, list[ResultT]] = {}
     for router_id, result in routed:
         if result is not None:

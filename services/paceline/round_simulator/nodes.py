@@ -1,7 +1,5 @@
 """A worker in virtual time: its core and service loop, its device, and the CPU time of its process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

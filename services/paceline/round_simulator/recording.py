@@ -1,7 +1,5 @@
 """What a drafter predicts at every position of the target's answers. Every draft length follows from it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

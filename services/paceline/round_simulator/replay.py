@@ -4,8 +4,6 @@ A request's seed is the index of its exchange. A draft that has left the target'
 that were recorded on that text: its tokens are rejected anyway, and only their confidences are approximate.
 """
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Drives the router's rounds in virtual time. A subclass supplies the network and the workers."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import partial

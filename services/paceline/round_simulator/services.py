@@ -1,7 +1,5 @@
 """The CPU time of the services' own Python code, and the queueing that it causes."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The durations of a model's steps, and what the services add to them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property
 

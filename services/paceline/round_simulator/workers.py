@@ -1,7 +1,5 @@
 """The workers' cores around engines and drafters that only replay a recording."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from paceline.config.draft import DraftConfig

@@ -1,7 +1,5 @@
 """``python -m paceline.router``: the host process, which runs Ray Serve and the router replicas."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os
@@ -52,7 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if isinstance(error, InvalidRequest):
             return EXIT_USAGE
         return EXIT_RETRY if isinstance(error, RayStartError) else EXIT_FAILED
-    except (_Stopped, SystemExit):  # Ray's own SIGTERM handler raises SystemExit during start-up
+    except _Stopped, SystemExit:  # Ray's own SIGTERM handler raises SystemExit during start-up
         return 0
 
 

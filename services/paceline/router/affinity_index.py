@@ -5,8 +5,6 @@ prefixes of a prompt are indexed, each 1.5 times as long as the one before. Entr
 verifiers that this router knows, and a slow or unreachable index gives none.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

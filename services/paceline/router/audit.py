@@ -1,7 +1,5 @@
 """Writes requests to the audit log, and holds each token back from the client until its record is written."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

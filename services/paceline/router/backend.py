@@ -1,7 +1,5 @@
 """The router as its frontends see it, and a proxy that stands in for it until a verifier is connected."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -26,7 +24,7 @@ _NOT_CONNECTED = "the router is not connected to a verifier yet"
 
 
 class Backend(Protocol):
-    def stream(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[StreamEvent, None]:
+    def stream(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[StreamEvent]:
         """Yield Started, the chunks of the output, then Completed. Closing the generator aborts the request."""
 
     def models(self, tenant: str = "", quota: Quota = UNRESTRICTED) -> Sequence[Model]:
@@ -111,7 +109,7 @@ class LazyBackend:
             return self.refusal()
         return self._connect_error if self._router is None else "no verifier is up"
 
-    def stream(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[StreamEvent, None]:
+    def stream(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[StreamEvent]:
         return self._connected().stream(request, meter)
 
     def models(self, tenant: str = "", quota: Quota = UNRESTRICTED) -> Sequence[Model]:

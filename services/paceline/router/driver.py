@@ -1,7 +1,5 @@
 """Runs the sans-I/O ``rounds`` core on asyncio and gRPC: performs its actions, feeds it messages, sets its timer."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """Carries one request's events from the rounds to its client, and groups the rounds into chunks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

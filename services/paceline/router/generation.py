@@ -1,7 +1,5 @@
 """Serves one client request: grants it as a whole, then runs each choice on one model after another."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -59,7 +57,7 @@ class Generation:
         self._last_opening_s = 0.0
         self._trace = NO_TRACE  # of the latest attempt; all share one trace
 
-    async def events(self, request: Request, choice: ChoiceMeter) -> AsyncGenerator[StreamEvent, None]:
+    async def events(self, request: Request, choice: ChoiceMeter) -> AsyncGenerator[StreamEvent]:
         """Route a choice, and return the generator of its events."""
         deadline = self._deadline(request)
         if (routing := await self._preparation.route(request)) is None:
@@ -80,7 +78,7 @@ class Generation:
 
     async def _attempt(  # noqa: C901 - it shows the path of a chunk from top to bottom
         self, choice: ChoiceMeter, deadline: Deadline, attempt: Attempt
-    ) -> AsyncGenerator[StreamEvent, None]:
+    ) -> AsyncGenerator[StreamEvent]:
         """Serve a choice with the one model that the attempt names."""
         context, request, auditor = self._context, attempt.request, self._context.monitors.auditor
         arrived_at = self._clock()

@@ -1,7 +1,5 @@
 """Runs the guardrails in a router: reloads their file, feeds them traffic, shares their state and reports decisions."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -296,7 +294,7 @@ def _folder_store(config: RouterConfig) -> FolderStore:
 def _parse_saved(entries: dict[str, bytes]) -> SavedRules | None:
     try:
         return SavedRules.model_validate_json(entries[RULES_KEY])
-    except (KeyError, ValueError, InvalidRequest):  # the last is raised for the format of a later release
+    except KeyError, ValueError, InvalidRequest:  # the last is raised for the format of a later release
         return None
 
 

@@ -1,7 +1,5 @@
 """Parses HTTP headers and gRPC metadata for both frontends: the API key, trace context and baggage."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from urllib.parse import unquote

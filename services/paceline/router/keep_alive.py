@@ -1,20 +1,16 @@
 """Fills the silences of a response stream. Queueing and prefill can take minutes, and proxies give up after one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Generic, TypeVar
 
 _STALL_S = 0.25
 
-T = TypeVar("T")
-Write = Callable[[T], Awaitable[None]]
+type Write[T] = Callable[[T], Awaitable[None]]
 
 
 @asynccontextmanager
-async def keeping_alive(
+async def keeping_alive[T](
     write: Write[T], ping: Callable[[], Awaitable[None]], interval_s: float
 ) -> AsyncIterator[Write[T]]:
     """Yield a wrapper of ``write``, and call ``ping`` after each ``interval_s`` without it, unless that is 0.
@@ -36,7 +32,7 @@ async def keeping_alive(
         stream.pinging.cancel()
 
 
-class _Stream(Generic[T]):
+class _Stream[T]:
     def __init__(self, write: Write[T], ping: Callable[[], Awaitable[None]], interval_s: float) -> None:
         self._write = write
         self._ping = ping

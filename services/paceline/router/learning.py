@@ -1,7 +1,5 @@
 """A router's part in learning: it records the traffic of tenants that opted in, and tries and serves the versions."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

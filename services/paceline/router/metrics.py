@@ -4,8 +4,6 @@ Replicas share one metrics folder, so any of them reports the totals of all. Ano
 its worker connections, is at most ``REFRESH_INTERVAL_S`` old.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

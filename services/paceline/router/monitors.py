@@ -1,7 +1,5 @@
 """Passes request events to the audit log, the guardrails and the learner, if they are configured."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from paceline.audit.writer import AuditWriter

@@ -1,7 +1,5 @@
 """Decides when streams are written. A write costs far more than a token, so a busy router gathers several rounds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Adds the counts of accepted and rejected prediction tokens to a request's last event."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Routes, checks and tokenises each prompt of a client request once, however many choices it has."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter
@@ -9,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterab
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from paceline.config.router import RouterConfig
 from paceline.placement.ticket import Work
@@ -48,8 +46,6 @@ from paceline.types.messages import Finish
 from paceline.types.params import SpeculationMode
 from paceline.types.requests import Model, Quota, Request
 from paceline.types.workers import VerifierInfo
-
-T = TypeVar("T")
 
 CHARACTERS_PER_TOKEN = 4  # typical of English; the final charge uses the true count
 MAX_INLINE_CHARACTERS = 8 * INLINE_CHARACTERS  # over all prompts of a batch
@@ -94,7 +90,7 @@ class Preparation:
         self._results: dict[Hashable, object] = {}
         self._num_characters = 0
 
-    async def once(self, key: Hashable, step: Callable[[], Awaitable[T]]) -> T:
+    async def once[T](self, key: Hashable, step: Callable[[], Awaitable[T]]) -> T:
         """Return the result of the step with this key, or raise its error."""
         while key in self._running:  # all wake together, so a full queue refuses a request before any choice starts
             await self._running[key].wait()

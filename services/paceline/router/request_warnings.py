@@ -1,7 +1,5 @@
 """What a router left out of a request, or changed in it, instead of refusing it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from typing import Literal

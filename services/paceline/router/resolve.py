@@ -1,7 +1,5 @@
 """Validates a request and fills in its defaults, giving the session spec that determines its output."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

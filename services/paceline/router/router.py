@@ -3,8 +3,6 @@
 ``generation`` serves a request, ``rounds`` schedules the rounds, and ``driver`` owns the connections to the workers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math
@@ -259,13 +257,13 @@ class Router:
             return request
         return replace(request, model=aliases[name])
 
-    async def generate(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[Event, None]:
+    async def generate(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[Event]:
         """As ``stream``, but yield each round at once and unparsed, for callers in this process that time rounds."""
         async with aclosing(self.stream(replace(request, delivery=EACH_ROUND), meter)) as events:
             async for event in events:
                 yield event.rounds[0] if isinstance(event, Chunk) else event
 
-    def stream(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[StreamEvent, None]:
+    def stream(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[StreamEvent]:
         """Yield Started, the chunks of the output, then Completed. Closing the generator releases the session.
 
         The choices of one client request share its ``meter``.
@@ -284,7 +282,7 @@ class Router:
         )
         return self._generate(request, meter or Meter())
 
-    async def _generate(self, request: Request, meter: Meter) -> AsyncGenerator[StreamEvent, None]:
+    async def _generate(self, request: Request, meter: Meter) -> AsyncGenerator[StreamEvent]:
         generation = self._generations.get(meter) or self._open(meter)
         choice = meter.add_choice(request)
         try:

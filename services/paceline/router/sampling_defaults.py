@@ -1,7 +1,5 @@
 """Fills in the sampling options that a request leaves to its model."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

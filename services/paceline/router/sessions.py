@@ -1,7 +1,5 @@
 """The running sessions of a router: starts their rounds and queues their events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 

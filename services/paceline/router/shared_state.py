@@ -1,7 +1,5 @@
 """Locates the state that routers share: a folder on each machine, and Redis across machines."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The router's tracing interface, and a default that records nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Where guardrails and routes keep their state: a local folder and Redis. Failures are logged, not raised."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import logging

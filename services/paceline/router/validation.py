@@ -1,7 +1,5 @@
 """Request checks that both frontends share. Items are counted before any is parsed. All raise InvalidRequest."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Posts guardrail alerts. A webhook's URL often contains its secret, so the URL is never logged."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

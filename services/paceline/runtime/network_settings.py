@@ -3,8 +3,6 @@
 A proxy's URL may hold a password, so messages give only the name of its variable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

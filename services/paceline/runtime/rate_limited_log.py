@@ -1,7 +1,5 @@
 """Rate-limited logging, for messages that clients or peers can trigger arbitrarily often."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

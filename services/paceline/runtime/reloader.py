@@ -1,19 +1,15 @@
 """Reloads files when they change. Their owner keeps the last valid value, and decides how to start without one."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, TypeVar
 
 from paceline.types.errors import InvalidRequest
 
-T = TypeVar("T")
 Refuse = Callable[[InvalidRequest], Awaitable[None]]
 
 
-class Reloader(Generic[T]):
+class Reloader[T]:
     """Watches the files that ``read`` parses. It serves one caller at a time.
 
     Args:

@@ -4,8 +4,6 @@ Unlike ``json.loads``, it rejects duplicate keys and whatever could not be seria
 overflow a float, and nesting near the interpreter's recursion limit.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ sample, so the output does not depend on the drafts (Daliri, Musco, Suresh, arXi
 drafter-invariant speculative decoding).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

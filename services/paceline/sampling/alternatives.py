@@ -4,8 +4,6 @@ The target shares the noise, so tokens are ranked by their noisy scores. The dif
 is treated as standard Gumbel noise, which makes the probabilities a softmax of those scores in units of logits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Turns a step's logits into tokens: each row is sampled, proposes a draft token, or verifies one."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 It uses NumPy, because each of the reference's hundreds of torch calls hands the GIL to the event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -13,8 +13,6 @@ candidates in block b, the winner is therefore missed with probability at most
 for any logits. A miss returns the best candidate instead.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Sequence

@@ -12,8 +12,6 @@ which of the preceding tokens were still drafts.
 - A bad word's last token is masked when the preceding tokens, prompt included, match the rest of it.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from collections import Counter

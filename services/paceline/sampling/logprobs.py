@@ -1,7 +1,5 @@
 """Logprobs reported to clients, computed from the target's raw logits before logits processing and temperature."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

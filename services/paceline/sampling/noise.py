@@ -18,12 +18,9 @@ exponential is ``-log1p(-v)``, so resolution is finest at the small exponentials
 has 53 bits, level 1 has 32. All arithmetic on integers is exact and the same on every device; floats are float64.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import cache
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -41,8 +38,6 @@ _MULTIPLIERS = (0xD2511F53, 0xCD9E8D57)
 _WEYL = (0x9E3779B9, 0xBB67AE85)
 _ROUNDS = 10
 _KEY_OFFSETS = np.outer(range(_ROUNDS), _WEYL).astype(np.uint64)
-
-Word = TypeVar("Word", int, Tensor)
 
 
 @cache
@@ -89,7 +84,9 @@ def _philox_numpy(counter: NDArray[np.uint64], key: NDArray[np.uint64]) -> NDArr
     return np.array((even[0], odd[0], even[1], odd[1]), np.uint64) & np.uint64(_MASK)
 
 
-def _philox_unpacked(counter: Sequence[Word], key: Sequence[Word], ones: int = 1) -> tuple[Word, Word, Word, Word]:
+def _philox_unpacked[Word: (int, Tensor)](
+    counter: Sequence[Word], key: Sequence[Word], ones: int = 1
+) -> tuple[Word, Word, Word, Word]:
     """``philox`` on separate words. For tensors that doubles the eager operations, but a compiler can fuse them all.
 
     A Python integer can hold several counters in lanes of 64 bits. ``ones`` then has a 1 in each lane.

@@ -19,12 +19,9 @@ agreement mode, different drafts (another drafter or K, a missed deadline) give 
 distribution.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from fractions import Fraction
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -34,10 +31,8 @@ from paceline.sampling.sampler import Row, make_noise, probabilities, race
 from paceline.sampling.truncation import top_candidates
 from paceline.types.messages import MAX_SUPPORT, Draft, SparseDistribution
 
-Number = TypeVar("Number", float, Fraction)
 
-
-def accepts(p: Number, q: Number, u: Number) -> bool:
+def accepts[Number: (float, Fraction)](p: Number, q: Number, u: Number) -> bool:
     """Return whether to accept a token given target and draft probabilities p and q > 0, and u uniform in (0, 1)."""
     return u * q < p
 

@@ -7,8 +7,6 @@ Greedy sampling is the same rule without noise. Ties go to the lowest token id.
 Sampling is batch-invariant: every reduction whose rounding could depend on other rows runs per row.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ They are the same for every request, so a step masks them in all its rows at onc
 would take it off the batched samplers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ transformers; vLLM applies min-p first, so its top-p sees less mass. Each filter
 probability, ties broken by id. The top token is always kept.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

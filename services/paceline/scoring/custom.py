@@ -1,7 +1,5 @@
 """Loads a user's own scorer."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import inspect

@@ -1,7 +1,5 @@
 """The scorer that validates an answer against a JSON schema. It needs the ``eval`` extra."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 
@@ -56,7 +54,7 @@ def _resolve_references(resource: Resource[Any], resolver: Any, source: str) -> 
         if isinstance(resource.contents, dict) and isinstance(target := resource.contents.get(keyword), str):
             try:
                 resolver.lookup(target)
-            except (Unresolvable, ValueError):
+            except Unresolvable, ValueError:
                 hint = "other documents are not fetched; copy the definition into $defs"
                 expected = f"a {keyword} to a part of this schema"
                 raise InvalidRequest(source, expected=expected, got=target, hint=hint) from None

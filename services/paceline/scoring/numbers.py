@@ -1,7 +1,5 @@
 """Finds the number that a text gives as its result."""
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from fractions import Fraction

@@ -3,8 +3,6 @@
 score = numeric(final_answer(completion), reference)
 """
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Callable
 

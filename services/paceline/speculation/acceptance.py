@@ -6,8 +6,6 @@ learned over all sessions, and each session learns one offset to the log-odds, f
 usual. Drafts are scored against the text that was then committed, so those that were never verified count too.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

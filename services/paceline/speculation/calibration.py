@@ -6,8 +6,6 @@ fixed, position j takes the grid temperature that minimises the ECE of its survi
 tokens are unobserved and excluded. Verified positions after a rejection count as not surviving.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

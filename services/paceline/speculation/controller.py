@@ -5,8 +5,6 @@ this loss is a small share of the time, and gets another trial. Decisions depend
 change the output.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

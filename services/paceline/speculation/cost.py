@@ -1,7 +1,5 @@
 """Step time as a function of rows (tokens in the step), profiled at start-up and corrected online."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Sequence

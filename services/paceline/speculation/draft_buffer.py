@@ -3,8 +3,6 @@
 Chains are chosen between two steps, while the engine is idle. Paths therefore stay packed, except for the drafts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import repeat

@@ -1,7 +1,5 @@
 """Speculative decoding metrics: accepted length, acceptance rates and acceptance by position."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

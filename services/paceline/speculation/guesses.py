@@ -1,7 +1,5 @@
 """How a model competes with a lookup's guess within the drafter ``auto``."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from paceline.speculation.requests import DraftRequest, Guess

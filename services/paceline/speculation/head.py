@@ -1,7 +1,5 @@
 """A *head* is a drafter inside the verifier's engine. Its drafts need no wait, so remote drafts must beat them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.speculation.pricing import FREE

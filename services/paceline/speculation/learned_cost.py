@@ -1,7 +1,5 @@
 """The step curve that a verifier learns while it serves, and reports to its routers."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Sequence

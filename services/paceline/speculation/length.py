@@ -5,8 +5,6 @@ depends on the tokens before it, so stopping by it would let a token influence w
 whether it is verified. That would bias the output.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The mode of one drafter on one verifier. The best mode depends on the load, so each load has its own controller."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -11,8 +11,6 @@ Tokens are held as the characters of a string, whose search needs no index. A ma
 any other about one pass over at most MAX_PREDICTION_TOKENS characters of each variant.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ A model that never runs cannot show that it has become useful, nor cache a promp
 share of the time of deferred sessions is therefore saved up for trials.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Time is spent on drafts only where it is expected to commit more tokens than it would without them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Whether a draft worker has a processor of its own, and so may draft while the verifier computes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal
 

@@ -4,8 +4,6 @@ A drafter that reports confidences chooses the length itself, token by token. Fo
 confidences by position. Both depend on past rounds alone, so they cannot change the output.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

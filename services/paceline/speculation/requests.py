@@ -1,7 +1,5 @@
 """What the policy knows about a draft request, its session and the lookups' guess."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

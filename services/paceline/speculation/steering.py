@@ -4,8 +4,6 @@ Drafters are identified by model id. The ``auto`` drafter has the id of the draf
 and each of its lookups are restricted separately.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Sizes draft steps from the engine's measured step times and the time remaining."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence

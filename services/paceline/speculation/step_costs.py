@@ -1,7 +1,5 @@
 """What draft tokens add to a verifier's step at its current load."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property
 from itertools import pairwise, repeat

@@ -5,12 +5,10 @@ A full CUDA graph needs the same number of drafts, the *width*, for every reques
 tokens that it drafts for the next step.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,8 +21,6 @@ EXTRA_WEIGHT = 0.1  # of the latest step
 SLOPE_DECAY = 0.995  # per step
 SLOPE_PRIOR = 50.0  # squared changes of width, for which the profile's own slope counts
 MAX_SLOWDOWN = 2.0  # a step that took longer than this multiple of its estimate was stalled
-
-_Width = TypeVar("_Width", float, NDArray[np.float64])
 
 
 class RowOffer(NamedTuple):
@@ -143,7 +139,7 @@ class StepPrices:
     def _step_s(self, num_requests: int, num_rows: int) -> float:
         return max(self._shortest_s, self._curve.seconds(num_rows) + self._learned_s(num_rows / num_requests - 1))
 
-    def _learned_s(self, mean_width: _Width) -> _Width:
+    def _learned_s[Width: (float, NDArray[np.float64])](self, mean_width: Width) -> Width:
         return self._extra_s.get(0.0) + self._width_s * mean_width
 
     def _head_s(self, depth: int) -> float:

@@ -7,8 +7,6 @@ The verifier measures the round trip as TCP does with timestamps. Commits carry 
 a tree echoes it, plus the time spent in the draft worker. The two clocks therefore need not agree.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The SDK's exporters report only that a batch failed, and count any HTTP status 2
 page. So this module sends an export without spans itself, with the same address, headers and certificates.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from http import HTTPStatus
 from urllib.parse import urlsplit

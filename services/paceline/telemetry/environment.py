@@ -5,8 +5,6 @@ does not: whether and how to export, settings with Paceline's own defaults, and 
 in milliseconds but the Python SDK reads as seconds.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -1,7 +1,5 @@
 """Where a service's traces go, and whether they arrive."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.config.common import Telemetry

@@ -1,7 +1,5 @@
 """Rendering and parsing of the Prometheus text format (0.0.4), both done by prometheus-client."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

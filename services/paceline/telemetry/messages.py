@@ -1,7 +1,5 @@
 """Chat messages in the JSON form of the GenAI conventions, which Jaeger's GenAI tab displays."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@
 autoscaler's port. Label values come from the configuration or the models, never from a client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum

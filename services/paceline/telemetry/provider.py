@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from importlib import metadata
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 from opentelemetry.context import Context
 from opentelemetry.trace import NoOpTracer, Span, SpanKind, Tracer, get_current_span, set_span_in_context
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from paceline.telemetry.sdk import CountingProcessor, OverridableSampler
 
 Service = Literal["router", "draft", "verifier", "autoscaler"]
-Fact = TypeVar("Fact")
 
 QUEUE_SPANS = 4096
 BATCH_SPANS = 64  # at up to 40 KB each (see round_spans), a batch stays below collectors' 4 MiB message limit
@@ -127,7 +126,7 @@ class Tracing:
         return True
 
 
-def combine_observers(first: Callable[[Fact], None], second: Callable[[Fact], None]) -> Callable[[Fact], None]:
+def combine_observers[Fact](first: Callable[[Fact], None], second: Callable[[Fact], None]) -> Callable[[Fact], None]:
     def observe(fact: Fact) -> None:
         first(fact)
         second(fact)

@@ -15,8 +15,6 @@ multiprocess mode that router replicas would need (0.26, labels already bound). 
 of a worker that has left, so they would grow without bound.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import logging

@@ -1,7 +1,5 @@
 """The attributes of ``paceline.generate``: the request, its totals, and its messages within the content policy."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

@@ -4,8 +4,6 @@
 failed, lossy, resumed or drifted, they are exported under its original trace id. Worker spans are not.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping, Sequence

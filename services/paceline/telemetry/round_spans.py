@@ -5,8 +5,6 @@ ids stays below 17 KB. That is half of the 32,766 bytes at which Lucene, behind 
 The whole span stays below 40 KB.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from opentelemetry.context import Context

@@ -1,7 +1,5 @@
 """The router's tracing: starts a trace for each request, and hands it the rounds of its session."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Extensions of the OpenTelemetry SDK. The SDK is slow to import, so this module is loaded only with a collector."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 import os

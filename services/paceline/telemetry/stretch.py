@@ -1,7 +1,5 @@
 """A stretch of decoding: consecutive rounds on one verifier, which become one ``paceline.decode`` span."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from itertools import groupby
 from typing import NamedTuple

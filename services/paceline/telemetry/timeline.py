@@ -1,7 +1,5 @@
 """Divides the time of one request into consecutive phases. Times are Unix nanoseconds."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

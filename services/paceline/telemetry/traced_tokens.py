@@ -4,8 +4,6 @@ A stretch uses strings, because the SDK checks and encodes each element of an ar
 Jaeger also collapses arrays.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence

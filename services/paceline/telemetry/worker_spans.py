@@ -3,8 +3,6 @@
 A round that is not traced costs only a check of its trace context.
 """
 
-from __future__ import annotations
-
 from opentelemetry.context import Context
 from opentelemetry.trace import Link, Span, SpanContext, SpanKind, Status, StatusCode
 from opentelemetry.util.types import AnyValue

@@ -1,7 +1,5 @@
 """Messages between triple quotes, as in Ollama."""
 
-from __future__ import annotations
-
 QUOTES = '"""'
 
 

@@ -4,8 +4,6 @@ Each character is escaped on its own, so a sequence that is split across chunks 
 ``table.printable``, this keeps the joiners and spaces that emoji and many scripts need.
 """
 
-from __future__ import annotations
-
 import re
 
 # C0 except tab and newline, DEL, C1, bidirectional embeddings and overrides, Unicode line breaks, and isolates.

@@ -1,7 +1,5 @@
 """CLI error reporting: a one-line message, a log excerpt where there is one, and an exit code."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools
@@ -9,7 +7,6 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from importlib.util import find_spec
-from typing import ParamSpec, TypeVar
 
 import click
 from paceline_client import InvalidRequestError, UnavailableError
@@ -19,9 +16,6 @@ from paceline.local.child import StartFailed
 from paceline.terminal.table import printable
 from paceline.terminal.tls import tls_problem
 from paceline.types.errors import Described, InvalidRequest, PacelineError
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 FAILED = 1
 BAD_INPUT = 2
@@ -76,7 +70,7 @@ def exit_code_of(command: Callable[[], object]) -> int:
     return 0
 
 
-def handle_cli_errors(command: Callable[P, T]) -> Callable[P, T]:
+def handle_cli_errors[**P, T](command: Callable[P, T]) -> Callable[P, T]:
     """Convert errors that the user can act on to a message and an exit code. Any other exception is a bug."""
 
     @functools.wraps(command)

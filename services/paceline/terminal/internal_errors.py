@@ -1,7 +1,5 @@
 """Reports a bug without a traceback. Every command imports this at its start, so it must stay light."""
 
-from __future__ import annotations
-
 import os
 import sys
 from types import TracebackType

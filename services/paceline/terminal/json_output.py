@@ -1,7 +1,5 @@
 """Prints JSON that keeps its value in every locale."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """Reads messages of one or more lines from a terminal. It is slow to import."""
 
-from __future__ import annotations
-
 from prompt_toolkit import PromptSession
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 from prompt_toolkit.output import create_output

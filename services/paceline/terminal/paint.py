@@ -5,8 +5,6 @@ word is one token. Otherwise each boundary is estimated from the fraction of tok
 Counts in the summary line and in ``--json`` never depend on this estimate.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Model dimensions by name or folder, and byte size formatting."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """CSV in which text cannot become a formula or a terminal control sequence."""
 
-from __future__ import annotations
-
 import csv
 import io
 import unicodedata

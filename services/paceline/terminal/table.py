@@ -1,7 +1,5 @@
 """Plain-text tables that are easy to parse in a pipe and contain no terminal control sequences."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 

@@ -3,8 +3,6 @@
 gRPC cannot: it reports plaintext on a TLS port and a rejected client certificate as a closed socket.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Sequence
@@ -39,7 +37,7 @@ def tls_problem(address: str, context: ssl.SSLContext | None = None, names: Sequ
             if context is None or isinstance(error, ssl.SSLEOFError):
                 return ""
             return "it does not use TLS" if error.reason in _NOT_TLS else f"the TLS handshake failed: {error.reason}"
-        except (OSError, ValueError, OverflowError):
+        except OSError, ValueError, OverflowError:
             return ""
     return f"its TLS certificate is not for {' or '.join(names)}"
 

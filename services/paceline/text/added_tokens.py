@@ -1,7 +1,5 @@
 """Applies the added and special tokens from the files next to tokenizer.json, with the same ids as transformers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

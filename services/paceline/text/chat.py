@@ -1,7 +1,5 @@
 """Chat template rendering. A conversation that the template renders whole gives exactly transformers' prompt."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Mapping

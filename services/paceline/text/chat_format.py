@@ -1,7 +1,5 @@
 """How a model marks reasoning and tool calls in its output."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

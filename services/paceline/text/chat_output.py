@@ -4,8 +4,6 @@ Its result depends only on the tokens, not on how they were grouped into rounds.
 therefore restores its state after a failover, even within a call's arguments.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

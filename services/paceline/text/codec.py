@@ -3,8 +3,6 @@
 The target sends its tokenizer files over the wire, so every process builds the same codec from the same bytes.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from functools import cached_property

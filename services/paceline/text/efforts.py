@@ -1,7 +1,5 @@
 """Finds the reasoning efforts that a chat template knows. Clients send any level, whatever the model."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Tokenizes a request's text inputs and checks them against the context length."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Finds the tokens that end an answer, which a fine-tuned model's configuration often lacks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 

@@ -1,7 +1,5 @@
 """Sampling defaults: those of a model's generation_config.json, and the merged ones that verifiers send."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

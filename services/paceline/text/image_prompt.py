@@ -1,7 +1,5 @@
 """Tokenises the chat of a model that reads images: markers become their images' tokens, and nothing else does."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise

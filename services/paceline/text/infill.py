@@ -1,7 +1,5 @@
 """Fill-in-the-middle prompts. A model's format is recognised by the markers in its vocabulary."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.text.codec import TextCodec

@@ -1,7 +1,5 @@
 """Builds pieces of grammars in llguidance's Lark dialect."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Parsing them would stall the router for as long as it holds the GIL, so it gets them back as slices of one buffer.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Chat messages in transformers' format."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

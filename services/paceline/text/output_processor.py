@@ -4,8 +4,6 @@ The result depends only on the prompt and the committed tokens, so replaying the
 and finish reason as processing them round by round.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from codecs import utf_8_decode

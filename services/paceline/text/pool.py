@@ -4,8 +4,6 @@ Tokenizers, templates and JSON parsing hold the GIL, so a thread would still sta
 killed on timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import multiprocessing

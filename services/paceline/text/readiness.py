@@ -1,7 +1,5 @@
 """Checks at start-up that a tokenizer's prompts are ones that its model accepts."""
 
-from __future__ import annotations
-
 import contextlib
 
 from paceline.text.codec import TextCodec

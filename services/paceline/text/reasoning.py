@@ -3,8 +3,6 @@
 Reasoning is a block at the start of the output. The model opens it, or the chat template does in the prompt.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -5,8 +5,6 @@ tokens, so its rules are written in token ids. The sets of tokens at each choice
 follow two that overlap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import takewhile

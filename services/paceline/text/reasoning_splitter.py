@@ -1,7 +1,5 @@
 """Splits streamed text into reasoning, content and framing, whatever its chunking."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from enum import Enum, auto

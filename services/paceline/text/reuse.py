@@ -1,16 +1,12 @@
 """Lets the parts of a starting worker share a parsed tokenizer. Each parse takes up to a second, and 100 MB."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from paceline.text.generation_config import GENERATION_FILE
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _Files = Mapping[str, bytes]
 
 _scopes: list[dict[object, Any]] = []  # the results of each open block
@@ -26,7 +22,7 @@ def reusing_tokenizers() -> Iterator[None]:
         _scopes.pop()
 
 
-def reusable(function: Callable[Concatenate[_Files, P], T]) -> Callable[Concatenate[_Files, P], T]:
+def reusable[**P, T](function: Callable[Concatenate[_Files, P], T]) -> Callable[Concatenate[_Files, P], T]:
     """Mark a pure function of a tokenizer's files that does not read the generation config."""
 
     @wraps(function)

@@ -4,8 +4,6 @@ An agent sees a file with line numbers, and quotes it without them inside a JSON
 runs of tokens. Draft workers have no tokenizer, so the router sends them the tokens of the second.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Sequence

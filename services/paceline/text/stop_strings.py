@@ -1,7 +1,5 @@
 """Finds stop strings in streamed output, including those that contain special tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 _FIRST_PLACEHOLDER = 0xD800  # surrogates never occur in decoded text

@@ -4,8 +4,6 @@ A template is untrusted code shipped with a model and must not stall a shared pr
 calls and value sizes rather than time or memory, so a template that renders on one host renders on all.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence

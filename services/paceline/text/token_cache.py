@@ -1,7 +1,5 @@
 """Tokenises a long conversation message by message, since each turn repeats the earlier ones."""
 
-from __future__ import annotations
-
 import hashlib
 from array import array
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Bounds the characters per token, so that oversized prompts can be rejected without tokenizing them."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

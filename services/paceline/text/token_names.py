@@ -1,7 +1,5 @@
 """Lists a tokenizer's vocabulary."""
 
-from __future__ import annotations
-
 from tokenizers import Tokenizer
 
 

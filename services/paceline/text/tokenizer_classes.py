@@ -1,7 +1,5 @@
 """Settings that transformers takes from a tokenizer's Python class, and that tokenizer.json therefore may lack."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

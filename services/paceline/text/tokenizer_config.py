@@ -1,7 +1,5 @@
 """Reads the configuration and chat templates next to tokenizer.json, following transformers' rules."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

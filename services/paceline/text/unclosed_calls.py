@@ -1,7 +1,5 @@
 """Finds tool calls that a model makes without closing its reasoning."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

@@ -4,8 +4,6 @@ A job is a JSON message followed by any binary payloads. So is the response, whi
 body, pixels, or token ids, as there can be too many for the router to parse as JSON.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

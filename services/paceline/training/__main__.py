@@ -1,7 +1,5 @@
 """``python -m paceline.training``, which ``paceline train`` runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 A sample's context keys and values are computed once. Each block attends to those before its anchor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise

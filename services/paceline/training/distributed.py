@@ -1,7 +1,5 @@
 """Data-parallel training: each process computes part of a batch, and the gradients are summed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ that followed. For greedy completions this equals acceptance in greedy serving, 
 completions it is a rough lower bound: how often the drafts match the text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

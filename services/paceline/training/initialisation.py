@@ -5,8 +5,6 @@ heads are normalised, unlike Llama's. Its effect on the residual stream still ca
 of a randomly initialised one for as long as we trained either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -10,8 +10,6 @@ The vocabulary dimension dominates the cost. Logits, losses and gradients are th
 rows at a time, while they are in the CPU cache, and only the gradients of the small inputs are kept.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

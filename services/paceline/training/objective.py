@@ -1,7 +1,5 @@
 """The loss and statistics of a batch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The compute dtype of training."""
 
-from __future__ import annotations
-
 import torch
 
 from paceline.engine.hardware import processor

@@ -3,8 +3,6 @@
 Both are kept in the run folder, so that the same command resumes after an interruption.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The hyperparameters of a training run. This module does not import torch."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

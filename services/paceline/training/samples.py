@@ -3,8 +3,6 @@
 The order depends only on the seed and the step, so a resumed run reads what the killed one would have read.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Builds the trainer for a new or a resumed run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

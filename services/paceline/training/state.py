@@ -1,7 +1,5 @@
 """The files from which a killed run resumes: its state, and its metrics log."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TextIO

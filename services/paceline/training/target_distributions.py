@@ -5,8 +5,6 @@ cannot be drafted. They depend only on the sample and the draft vocabulary. They
 read and kept in a file, which saves later epochs and resumed runs the matmul with the full LM head.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

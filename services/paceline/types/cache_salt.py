@@ -1,7 +1,5 @@
 """Cache salts divide a tenant's cached data. Quotas and fair shares remain those of the tenant."""
 
-from __future__ import annotations
-
 import hashlib
 
 from paceline.types.errors import InvalidRequest

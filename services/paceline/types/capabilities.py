@@ -1,7 +1,5 @@
 """What a verifier's engine can do. Routers place requests by it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The options of a chat request, and the parts into which its output is parsed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The time limit of a request."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

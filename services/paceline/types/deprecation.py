@@ -1,7 +1,5 @@
 """Warnings about renamed flags, configuration keys, environment variables and modules."""
 
-from __future__ import annotations
-
 import warnings
 
 

@@ -7,8 +7,6 @@ A tree is sent whole, so a lost or late one needs no repair. Its paths stay pack
 them unread, and one ``bytes.find`` selects the path that the text has taken.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Sequence
 from itertools import chain, groupby

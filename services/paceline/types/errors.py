@@ -15,8 +15,6 @@ PacelineError
 Anything else is a bug. ``paceline.runtime.rpc.status`` maps each to one gRPC code and one HTTP status.
 """
 
-from __future__ import annotations
-
 import math
 import reprlib
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 Observers receive them on the event loop between rounds, so they must neither block nor raise.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any

@@ -5,8 +5,6 @@ after a loss. A verifier that does not know the position sends an offer: a chunk
 reduce drafting but never change the output.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Version check shared by all stored formats."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@
 All images of one size have the same tokens. Whatever identifies a prompt must therefore use ``with_image_digests``.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Validators ignore unknown keywords, so a wrapper is itself a valid schema. It allows anything, which no user means.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 
@@ -49,5 +47,5 @@ def unwrap_schema_text(text: str) -> str:
             return text
         # A lone surrogate stays escaped, as it was.
         return json.dumps(schema, ensure_ascii=False).encode(errors="backslashreplace").decode()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text

@@ -9,8 +9,6 @@ A task with credit lets the target run further rounds by itself, each with its o
 Those rounds take their drafts from a ``draft_tree``.
 """
 
-from __future__ import annotations
-
 import hashlib
 from array import array
 from collections.abc import Sequence

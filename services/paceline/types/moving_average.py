@@ -1,7 +1,5 @@
 """The running average behind online estimates."""
 
-from __future__ import annotations
-
 
 class Ema:
     """An exponential moving average. Without an initial value it starts at the first sample."""

@@ -1,7 +1,5 @@
 """Per-request sampling and speculation parameters, validated on construction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum, IntEnum

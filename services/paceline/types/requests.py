@@ -1,7 +1,5 @@
 """Types passed between the gRPC and HTTP frontends and the router: a request and its response events."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal

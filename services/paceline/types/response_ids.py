@@ -1,7 +1,5 @@
 """The ids that the HTTP API derives from a request's id."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

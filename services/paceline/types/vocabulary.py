@@ -1,7 +1,5 @@
 """A digest of a tokenizer's id-to-token table, for pairing drafters with targets."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field

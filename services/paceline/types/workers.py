@@ -1,7 +1,5 @@
 """Worker roles, and the capabilities that workers report."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from enum import Enum

@@ -1,7 +1,5 @@
 """The entry point of ``python -m paceline.verifier``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.config.verifier import VerifierConfig

@@ -1,7 +1,5 @@
 """Builds the engine, the verifier, the cache tiers and the Describe response from a configuration."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ ends. Capturing leaves every step bitwise unchanged. Another thread writes the s
 memory until then are dropped and counted.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections.abc import Callable, Sequence

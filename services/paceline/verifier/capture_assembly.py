@@ -1,7 +1,5 @@
 """Builds live capture from a configuration."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

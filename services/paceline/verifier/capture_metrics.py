@@ -1,7 +1,5 @@
 """OpenTelemetry metrics of live capture: samples written, sessions dropped by reason, and memory use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from opentelemetry.metrics import Meter, Observation

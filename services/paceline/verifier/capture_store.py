@@ -1,7 +1,5 @@
 """Writes captured sessions to numbered target caches in one folder, deleting the oldest when it is full."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import logging

@@ -1,7 +1,5 @@
 """A session's permission to decode on without a task for every round (docs/design/protocol.md)."""
 
-from __future__ import annotations
-
 from paceline.types.messages import MAX_CREDIT, VerifyTask
 
 

@@ -1,7 +1,5 @@
 """The I/O between a verifier and its engine: context features and cache tiers."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 

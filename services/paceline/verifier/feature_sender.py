@@ -1,7 +1,5 @@
 """Streams context features to draft workers, over one gRPC stream per worker that needs them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -8,8 +8,6 @@ Only chunks ready to send are queued. Features stay in the engine's pages, from 
 A session's features are sent in order, and a draft worker that sees a gap asks for the position it needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Compiles the grammars of new sessions in separate threads, so that rounds are not delayed."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Protocol

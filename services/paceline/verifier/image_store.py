@@ -4,8 +4,6 @@ Within the verifier, an image's digest also covers its cache scope and the engin
 nothing, and neither do the cached blocks of verifiers that would encode it differently.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections import OrderedDict

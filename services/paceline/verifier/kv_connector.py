@@ -8,8 +8,6 @@ of allocating pages for the same blocks.
 No error here fails a request or a step: blocks that do not arrive are computed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Fencing: the tokens that a lease has committed, and which rounds may continue them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from paceline.types.messages import Fence, PrefixDigest, Resync, ResyncReason, SessionOpen, Verdict

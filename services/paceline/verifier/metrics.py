@@ -1,7 +1,5 @@
 """The verifier's Prometheus metrics. Step counters are updated after every step, and the rest on each scrape."""
 
-from __future__ import annotations
-
 from functools import cache, partial
 from importlib import metadata
 

@@ -1,7 +1,5 @@
 """Reads the files that a verifier's configuration adds to its model."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The verifier's gRPC service."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Loads the model and serves a verifier on a port that is already reserved."""
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The sessions that a verifier holds, and the checks that admit a new one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The verifier's sessions: their rounds, drafts and commits. No I/O, clock or threads."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache

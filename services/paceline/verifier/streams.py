@@ -1,7 +1,5 @@
 """What a verifier sends to its routers: results, heartbeats and the state of its cache tiers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
@@ -117,7 +115,7 @@ def _encode_columns(results: Sequence[VerifyResult], message: pb.VerifyBatchResu
     """Return the results that remain to be encoded: all of them if one is invalid, so that it fails alone."""
     try:
         return wire.to_verdicts(results, message.verdicts)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         message.ClearField("verdicts")
         return results
 

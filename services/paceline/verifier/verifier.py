@@ -14,8 +14,6 @@ An error in one session, here or in the engine, ends only that session: it is dr
 the reason FAILED. All methods of this class may be called while a step runs.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Builds vLLM's engine arguments from a verifier's configuration."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from dataclasses import fields

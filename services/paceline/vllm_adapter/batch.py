@@ -4,8 +4,6 @@ vLLM expects every request to run in every step. Here a request is held unless a
 forget a request, which is then added again from its tokens, under a new name, when it may run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import count
 from typing import Any

@@ -4,8 +4,6 @@ vLLM has one length for both. A head that drafts token by token can stop early, 
 a longer block than it was trained on.
 """
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -4,8 +4,6 @@ A step that is launched behind another does not know that one's tokens. It is gi
 their branches on the device.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from dataclasses import dataclass, field

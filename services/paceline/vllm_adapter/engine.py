@@ -7,8 +7,6 @@ step with masks is launched by the next call, during its forward pass. Drafts ar
 their request.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """The environment variables with which a worker starts vLLM, unless the user has set them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 

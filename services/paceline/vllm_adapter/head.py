@@ -1,7 +1,5 @@
 """Checks and locates the head that vLLM's ``--speculative-config`` asks for. This module does not import vLLM."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

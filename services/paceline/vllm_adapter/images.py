@@ -3,8 +3,6 @@
 vLLM derives everything else from a request's features: block hashes, rotary positions, and when to run its encoder.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A block is a run of one group's pages, which vLLM itself calls blocks. Its bytes are ordered by rank, page and layer.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """When to launch a step behind the one in flight: as late as keeps the device busy, to get the newest trees."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from statistics import median_high

@@ -1,7 +1,5 @@
 """Starts vLLM for a verifier, probes it and describes it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future

@@ -5,8 +5,6 @@ greedy to vLLM, and this processor raises the logit of Paceline's own sample abo
 with the host, so its kernels are queued while the forward pass is still running.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial

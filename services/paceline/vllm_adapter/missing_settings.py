@@ -3,8 +3,6 @@
 They are not written into the expanded copy, because that would change the fingerprint that stored data is bound to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path

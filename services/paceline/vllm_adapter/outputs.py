@@ -1,7 +1,5 @@
 """Reads a step's output from vLLM, and adds it to the requests' texts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field

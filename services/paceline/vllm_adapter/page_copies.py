@@ -4,8 +4,6 @@ A page is what vLLM calls a block; see ``kv_blocks``, which decides what is copi
 stream of the forward passes, so they may be reused at once. All else runs on another stream and in another thread.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Sequence

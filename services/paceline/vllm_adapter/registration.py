@@ -1,7 +1,5 @@
 """Registers Paceline's speculative methods. vLLM calls ``register`` in each of its processes, by an entry point."""
 
-from __future__ import annotations
-
 import logging
 
 from paceline.types.errors import InvalidRequest

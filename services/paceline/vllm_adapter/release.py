@@ -1,7 +1,5 @@
 """The supported vLLM releases. This module imports neither vLLM nor torch."""
 
-from __future__ import annotations
-
 import os
 from importlib import metadata
 

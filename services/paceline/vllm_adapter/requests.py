@@ -1,7 +1,5 @@
 """Translates a request into vLLM's, and vLLM's outputs into Paceline's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

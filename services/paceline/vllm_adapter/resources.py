@@ -1,7 +1,5 @@
 """The processors that vLLM computes on."""
 
-from __future__ import annotations
-
 from vllm.config import VllmConfig
 from vllm.platforms import current_platform
 

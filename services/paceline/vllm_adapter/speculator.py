@@ -3,8 +3,6 @@
 It is also where vLLM hands over the target's hidden states, which it projects to context features on the device.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the engine passes to vLLM's workers besides vLLM's own data. This module does not import vLLM."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import takewhile

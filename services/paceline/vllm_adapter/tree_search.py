@@ -3,8 +3,6 @@
 Nothing here synchronises with the host. ``PlacedDraft.after`` makes the same choice there. No import of vLLM.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The batch shapes for which vLLM captures full CUDA graphs. A *width* is the number of drafts of every request."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """vLLM's worker, with Paceline's drafts and token masks added to each step. One runs on every tensor-parallel rank."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import fields
 from functools import cached_property

@@ -16,8 +16,6 @@ it writes are run to find out.
 The exit status shows the result even without --check, and --quick changes nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

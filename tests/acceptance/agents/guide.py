@@ -1,7 +1,5 @@
 """Reads each agent's configuration from the guide, so that the documented one is the tested one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

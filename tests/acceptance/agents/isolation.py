@@ -1,7 +1,5 @@
 """A network namespace that has only loopback, so that no agent can reach anything but the test's server."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The agent programs that `make clients` installs, and how to run each without a terminal, telemetry or updates."""
 
-from __future__ import annotations
-
 import json
 import platform
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """One conversation of an agent with a real model, across a restart of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A proxy that records what an agent and the server say to each other."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """How much of each prompt earlier requests had already sent, and how much of that the server had cached."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """What the scripted model says to each agent, and what the agent must tell it in return."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Checks of an agent against a scripted model behind the real router, verifier and draft worker."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import sys

@@ -1,7 +1,5 @@
 """A tokenizer with which an agent's prompt fits the scripted model's context, unlike with one token per byte."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 

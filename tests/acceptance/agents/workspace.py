@@ -1,7 +1,5 @@
 """A new home folder and Git project for an agent, which inherits none of the caller's environment."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

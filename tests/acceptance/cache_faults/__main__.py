@@ -10,8 +10,6 @@ those without a cache, plus the Redis time budget of 0.2 s. Every fault shows in
 --quick injects every fault, for 2 s instead of 10 s.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from argparse import Namespace

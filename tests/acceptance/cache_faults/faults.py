@@ -1,7 +1,5 @@
 """Faults for a private Redis server in which verifiers store KV blocks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Keeps a cluster under load while faults are injected into its Redis server, one after another."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import statistics

@@ -16,8 +16,6 @@ no queued request, slot, session, KV page or budget reservation is left.
 --quick injects every fault, with shorter pauses and intervals. Most of its time goes to restarting processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random
@@ -98,7 +96,7 @@ async def measure(
         try:
             async with asyncio.timeout(60 * arguments.minutes):
                 await work
-        except (TimeoutError, asyncio.CancelledError):
+        except TimeoutError, asyncio.CancelledError:
             print("stopped early by Ctrl-C or the time limit")
         finally:
             loop.remove_signal_handler(signal.SIGINT)

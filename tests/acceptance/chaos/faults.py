@@ -1,7 +1,5 @@
 """Faults for a local cluster: its processes are killed, paused, terminated or drained."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

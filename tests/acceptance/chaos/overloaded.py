@@ -1,7 +1,5 @@
 """The faults of the chaos run, on a cluster that has latency targets and more load than fits."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

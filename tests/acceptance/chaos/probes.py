@@ -1,7 +1,5 @@
 """Clients that repeat one request, over the SDK or plain HTTP, and compare each response with a baseline."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

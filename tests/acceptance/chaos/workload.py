@@ -1,7 +1,5 @@
 """The requests, the table of faults and the bars that the ``chaos`` and ``fleet`` runs share."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections import Counter

@@ -12,8 +12,6 @@ The bar: every example succeeds. The exit status shows this even without --check
 --quick changes nothing; `--model fake:` tests the API alone in a fraction of the time, without the real loop.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """The results of checks of third-party clients, and their table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -12,8 +12,6 @@ is bitwise as expected, and the canaries' p99 latency during hostile batches is 
 Each request is a function of the seed and its index. --only INDEX sends it again and prints it in full.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

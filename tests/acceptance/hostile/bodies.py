@@ -1,7 +1,5 @@
 """Random JSON bodies, generated from the router's request models so that new options are covered automatically."""
 
-from __future__ import annotations
-
 import random
 import types
 from collections.abc import Callable, Mapping, Sequence

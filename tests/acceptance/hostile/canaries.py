@@ -1,7 +1,5 @@
 """Canaries: valid requests with known responses, sent continuously alongside the other traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import time

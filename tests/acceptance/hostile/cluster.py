@@ -1,7 +1,5 @@
 """Finds a local cluster's endpoints, and watches its processes and logs for crashes and internal errors."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator

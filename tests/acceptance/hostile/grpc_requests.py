@@ -1,7 +1,5 @@
 """Generators of hostile requests to the gRPC frontend and to the workers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Generators of hostile requests to the HTTP frontend."""
 
-from __future__ import annotations
-
 import gzip
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Random protobuf messages, generated from their descriptors so that new fields are covered automatically."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from typing import Any

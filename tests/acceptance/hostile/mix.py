@@ -1,7 +1,5 @@
 """The request mix. Each request is a function of the seed, its index and the worker info, so it can be replayed."""
 
-from __future__ import annotations
-
 import random
 
 from paceline.v1 import common_pb2 as common

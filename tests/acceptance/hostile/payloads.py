@@ -1,7 +1,5 @@
 """The two forms of a generated request: raw bytes on a TCP connection, or a sequence of gRPC calls."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -113,5 +111,5 @@ def _format_message(method: str, content: bytes) -> str:
     try:
         descriptor = Default().FindMethodByName(method[1:].replace("/", ".")).input_type
         return f"{{{text_format.MessageToString(GetMessageClass(descriptor).FromString(content), as_one_line=True)}}}"
-    except (KeyError, DecodeError):
+    except KeyError, DecodeError:
         return repr(content)

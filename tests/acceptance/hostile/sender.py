@@ -1,7 +1,5 @@
 """Sends generated requests to a running cluster and classifies the responses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -3,8 +3,6 @@
 It has the demo model's tokenizer and chat template and runs on the real kernels, so it exercises the whole stack.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -3,16 +3,11 @@
 Most values are valid for most options, because a value that the frontend rejects never reaches the sampler.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import random
 import struct
 from collections.abc import Callable, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 LOREM = "In a paceline the lead rider breaks the wind, and the riders behind rest. "
 _DOUBLES = (
@@ -130,7 +125,7 @@ def list_length(rng: random.Random) -> int:
     return rng.choice((0, 1, 1, 1, 2, 3, 5)) if rng.randrange(50) else 2000
 
 
-def list_of(rng: random.Random, generate: Callable[[random.Random], T]) -> list[T]:
+def list_of[T](rng: random.Random, generate: Callable[[random.Random], T]) -> list[T]:
     return [generate(rng) for _ in range(list_length(rng))]
 
 

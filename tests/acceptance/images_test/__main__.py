@@ -12,8 +12,6 @@ Other bars: `helm test`, the SDK and HTTP get answers; the trace in Jaeger names
 use native kernels; and every service passes its probes, fits its memory limit and stops cleanly on SIGTERM.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

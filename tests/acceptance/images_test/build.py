@@ -1,7 +1,5 @@
 """Builds the images from the Dockerfile with buildah, in a store of their own."""
 
-from __future__ import annotations
-
 import ast
 import json
 import shutil

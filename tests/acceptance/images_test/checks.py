@@ -1,7 +1,5 @@
 """What the run does with the cluster. Each check prints what it saw and returns its bars."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A one-node cluster for the built images: the real control plane, and a kubelet that starts containers."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,8 +4,6 @@ A container is process 1 of its own namespace, and has the user, capabilities, m
 There are no cgroups and no seccomp profile. Services resolve through /etc/hosts.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

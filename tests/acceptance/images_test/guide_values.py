@@ -1,7 +1,5 @@
 """Installs the guide's draft model and learner on a model volume, and then again without access to the hub."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

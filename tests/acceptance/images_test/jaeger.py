@@ -1,7 +1,5 @@
 """Stands in for the chart's Jaeger 2 image: ``python -m MODULE PROGRAM ADDRESS`` runs until Jaeger exits."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.acceptance.traces.jaeger import running_jaeger

@@ -1,7 +1,5 @@
 """Installs the chart with nothing but the image repository and a model."""
 
-from __future__ import annotations
-
 from bench.lib.progress import log_elapsed
 from tests.acceptance.images_test import checks
 from tests.acceptance.images_test.build import SERVICES

@@ -1,7 +1,5 @@
 """A private pod network: a bridge in a new network namespace, and one more namespace for each pod."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import ExitStack

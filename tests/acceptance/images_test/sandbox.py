@@ -1,7 +1,5 @@
 """Options with which bubblewrap stands in for a container runtime."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from pathlib import Path

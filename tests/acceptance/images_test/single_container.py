@@ -1,7 +1,5 @@
 """Runs the `serve` image with a model's name and an empty volume, in this machine's network."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Clients that keep a service overloaded with every kind of call, and the bars for what they saw."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

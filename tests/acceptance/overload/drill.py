@@ -1,7 +1,5 @@
 """Fills every verifier of an idle service, so that the fate of each further call is certain."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Checks that nothing stays queued or reserved once all clients have left."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

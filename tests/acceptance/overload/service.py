@@ -1,7 +1,5 @@
 """The configuration of an overloaded service, and what an operator can see of it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -22,8 +22,6 @@ The bars:
 A router's tokenizer caches 10,000 of these prompts, so the memory bar needs about 60,000 responses or more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Sends a request through one of the APIs, and collects the reply in a form that is the same for all of them."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from dataclasses import asdict, dataclass, field

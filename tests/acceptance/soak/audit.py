@@ -1,7 +1,5 @@
 """Checks the audit log's integrity and outputs, and reads from it which workers served which sessions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

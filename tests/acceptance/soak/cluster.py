@@ -4,8 +4,6 @@ A third router has latency targets, and two small verifiers of its own. On the o
 requests that the run must not lose.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Checks that the run exercised what it claims to, and that the services reported no bug."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The seeded schedule of faults, and their injection."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -1,7 +1,5 @@
 """A bar that allows no finding, and the findings in logs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path

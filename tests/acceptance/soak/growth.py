@@ -1,7 +1,5 @@
 """The memory and file descriptors of the permanent members' processes, including Ray's."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

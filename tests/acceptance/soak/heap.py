@@ -1,7 +1,5 @@
 """Heap snapshots of the permanent members, which say what their memory holds."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter

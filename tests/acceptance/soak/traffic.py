@@ -1,7 +1,5 @@
 """Concurrent clients that send the workload and judge each reply."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

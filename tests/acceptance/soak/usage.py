@@ -1,7 +1,5 @@
 """Compares three counts of usage: what clients received, the report from the audit log, and the budgets in Redis."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The tenants, their seeded requests, and the output that each request must get."""
 
-from __future__ import annotations
-
 import random
 import string
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ load    Three clusters of a fake model take turns at 64 streams: traced, untrace
 Each case has its own report. With --report, `words` and `causes` also replace the pictures in the guide.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The case `causes`: a trace's first screen shows why its request was slow."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Runs Jaeger 1 behind the relay, with the shipped limit on stored traces, and queries it."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The case `load`: every request of a busy router is traced, at little cost in speed."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

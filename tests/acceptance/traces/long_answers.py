@@ -1,7 +1,5 @@
 """The case `long`: a long answer has few spans, and keeps the model of every token."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from argparse import Namespace

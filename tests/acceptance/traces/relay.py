@@ -3,8 +3,6 @@
 Zipkin has only string tags, so numbers and arrays arrive as their JSON. Links between spans are lost.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor

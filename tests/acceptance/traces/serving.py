@@ -1,7 +1,5 @@
 """Traced clusters, and their chats as an HTTP client sees them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Jaeger's page, used as a person would use it. The selectors are those of Jaeger 1.31."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The case `words`: from a response's id to the model that wrote one of its words."""
 
-from __future__ import annotations
-
 import re
 from argparse import Namespace
 from functools import partial

@@ -1,7 +1,5 @@
 """Recommendations to emit, and a real shell that reads the result."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Plausible ``Advice`` values for the tests of its renderers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The advisor's tables of drafters and GPUs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

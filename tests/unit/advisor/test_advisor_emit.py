@@ -1,7 +1,5 @@
 """What is emitted for each system. tests/deploy and tests/vllm run the parsers of Helm, llama.cpp and vLLM on it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The advisor's HTML report and the layout of its plots. A browser checks it in tests/e2e."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

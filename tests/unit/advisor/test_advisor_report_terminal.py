@@ -1,7 +1,5 @@
 """The advisor's terminal report."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """``make agents`` reads the guide's configurations, isolates the agents, and notices what goes wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tomllib

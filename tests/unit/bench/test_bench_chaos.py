@@ -1,7 +1,5 @@
 """The clients of ``bench chaos`` detect lost, different and truncated responses, and its bars can fail."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

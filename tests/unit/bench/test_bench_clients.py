@@ -1,7 +1,5 @@
 """``make clients`` installs the package of every example, and reports clients that fail or hang."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

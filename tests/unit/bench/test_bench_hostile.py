@@ -1,7 +1,5 @@
 """``bench hostile`` generates reproducible requests that cover every field, and detects the product's real errors."""
 
-from __future__ import annotations
-
 import logging
 import os
 import random

@@ -1,7 +1,5 @@
 """The overload checks of the chaos and soak runs tell a clean refusal from a failure, and notice leftovers."""
 
-from __future__ import annotations
-
 import json
 
 import grpc

@@ -1,7 +1,5 @@
 """The pair benchmark's arithmetic, prompts and failure handling."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The ceilings, texts and options of ``bench pair --auto``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

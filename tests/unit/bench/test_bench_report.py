@@ -1,7 +1,5 @@
 """A bench's report: what machine it is of, and that only a whole one takes the old one's place."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Floors of matmuls and steps: their arithmetic, and the probe's coverage of the kernel variants."""
 
-from __future__ import annotations
-
 import math
 import shutil
 

@@ -1,7 +1,5 @@
 """Bars are judged by the estimate."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """CPU usage read from /proc, and the step plans of a replay."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """The bulk loaders of ``bench cache_scale`` store exactly what the product stores."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import AsyncExitStack, closing
 from pathlib import Path

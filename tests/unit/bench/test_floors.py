@@ -1,7 +1,5 @@
 """The oldest versions that pyproject.toml allows."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

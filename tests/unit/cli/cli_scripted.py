@@ -1,7 +1,5 @@
 """A scripted GenerationService for the CLI tests."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

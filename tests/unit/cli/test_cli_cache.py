@@ -1,7 +1,5 @@
 """``paceline cache``: statistics, maintenance of segment folders, capacity plans and warming."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``paceline chat`` against a scripted server."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

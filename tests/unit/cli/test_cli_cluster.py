@@ -1,7 +1,5 @@
 """A local cluster of scripted services: configuration, addresses, restarts and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from dataclasses import replace

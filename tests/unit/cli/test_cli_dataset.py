@@ -1,7 +1,5 @@
 """``paceline dataset``: size plans, verification and capture."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """``paceline dataset register | find | ls``: shards on many machines, found by one name."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

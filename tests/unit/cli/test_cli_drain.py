@@ -1,7 +1,5 @@
 """``paceline drain`` reports the remaining sessions, and its errors say what to do."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Control characters from a model or a server never reach the terminal in the demo or in errors."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 from click.testing import CliRunner

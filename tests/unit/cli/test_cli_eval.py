@@ -1,7 +1,5 @@
 """``paceline eval`` against a scripted server, and the report by itself."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 from collections.abc import Iterator

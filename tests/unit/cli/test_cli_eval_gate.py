@@ -1,7 +1,5 @@
 """Scores and baselines of ``paceline eval``, against a scripted server."""
 
-from __future__ import annotations
-
 import json
 from contextlib import chdir
 from dataclasses import dataclass, field

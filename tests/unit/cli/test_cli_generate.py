@@ -1,7 +1,5 @@
 """``paceline generate`` against a scripted server."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

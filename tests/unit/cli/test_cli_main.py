@@ -1,7 +1,5 @@
 """The top-level command: fast help, lazy imports, ``models``, ``doctor`` and one-line internal errors."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Colouring a round's text by token source."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

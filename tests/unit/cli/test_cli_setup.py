@@ -1,7 +1,5 @@
 """A problem with the machine, a file or an address is reported in one line that names the fix."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """``paceline status`` with both frontends reachable, one, or neither."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """A command that cannot connect because of TLS says so, and says why."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """``paceline up`` with scripted services: the ready line, signals, the demo, and that nothing is left running."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """``paceline up --engine vllm`` with scripted services, and what the other commands say about vLLM."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from functools import partial

@@ -1,7 +1,5 @@
 """The message that `paceline up` prints when it is ready."""
 
-from __future__ import annotations
-
 import json
 import shlex
 

@@ -1,7 +1,5 @@
 """The cache settings that a local cluster gives its workers, and its warnings about unusable tiers."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

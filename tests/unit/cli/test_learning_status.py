@@ -1,7 +1,5 @@
 """How the terminal shows the learned drafter versions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

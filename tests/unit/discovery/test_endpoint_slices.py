@@ -1,7 +1,5 @@
 """Worker discovery through Kubernetes, including API server failures."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Worker discovery through a real Redis, and its use by a router."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The Kubernetes client's TLS, deadlines and errors."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

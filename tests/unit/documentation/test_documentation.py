@@ -1,7 +1,5 @@
 """The documentation is accurate: referenced files exist, commands parse, and figures match the benchmark reports."""
 
-from __future__ import annotations
-
 import importlib
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Shared helpers for the drafter and draft worker tests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

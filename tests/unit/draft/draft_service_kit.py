@@ -1,7 +1,5 @@
 """A draft service on a server of its own, for tests."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """One option serves a hidden-state drafter: targets keep its features, draft workers draft with it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

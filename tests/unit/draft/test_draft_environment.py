@@ -1,7 +1,5 @@
 """The environment in which a draft worker imports torch."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

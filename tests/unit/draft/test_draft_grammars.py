@@ -1,7 +1,5 @@
 """A draft worker compiles grammars outside its drafters' threads."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from contextlib import closing

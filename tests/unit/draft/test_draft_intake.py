@@ -1,7 +1,5 @@
 """Incoming context features: which are accepted or requested again, and how long drafts wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

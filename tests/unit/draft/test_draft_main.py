@@ -1,7 +1,5 @@
 """The draft worker process: its drafters, startup and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The drafters that a worker offers when it is given a checkpoint."""
 
-from __future__ import annotations
-
 import pytest
 from paceline.config.draft import DraftConfig
 from paceline.config.loading import load

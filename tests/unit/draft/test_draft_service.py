@@ -1,7 +1,5 @@
 """DraftService in process, over a real channel."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc

@@ -1,7 +1,5 @@
 """Fault handling in the draft service: invalid messages, failing drafters and routers that stop reading."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 from paceline.draft.intake import WINDOW_BYTES

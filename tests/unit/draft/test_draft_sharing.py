@@ -1,7 +1,5 @@
 """Completions shared through a real Redis are found only by their tenant, and every failure is a miss."""
 
-from __future__ import annotations
-
 import asyncio
 from array import array
 from collections.abc import AsyncIterator

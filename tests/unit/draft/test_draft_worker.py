@@ -1,7 +1,5 @@
 """The draft worker's core: fencing, lanes, deadlines, bounds."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The draft worker's bookkeeping under any interleaving of opens, rounds, releases and runs of two lanes."""
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule

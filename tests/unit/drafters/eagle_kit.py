@@ -1,7 +1,5 @@
 """Tiny EAGLE-3 drafters, and their third-party checkpoint layouts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

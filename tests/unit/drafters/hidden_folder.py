@@ -1,7 +1,5 @@
 """Drafter checkpoints with random weights for the truncated demo model."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Any

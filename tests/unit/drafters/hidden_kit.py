@@ -1,7 +1,5 @@
 """A tiny target's folder and tiny drafters for it."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

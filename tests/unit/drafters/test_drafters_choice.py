@@ -1,7 +1,5 @@
 """The auto drafter, which chooses between a lookup and a draft model."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The continuation drafter: reuse of earlier completions, tenant isolation and eviction."""
 
-from __future__ import annotations
-
 import random
 from array import array
 from collections.abc import Callable, Sequence

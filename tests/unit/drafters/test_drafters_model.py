@@ -1,7 +1,5 @@
 """The model drafter over a fake engine: same tokens as the model alone, and no row computed twice."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The ngram drafter finds real occurrences, and ranks them by length, count and place."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Incremental EAGLE-3 serving, compared with full recomputation."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Import of third-party EAGLE-3 checkpoints. ``bench interchange`` compares the logits with ``speculators``."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Drafter checkpoints round-trip, and load only for the target that they were trained for."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Validation of a drafter's config.json, and the draft vocabulary."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Drafter import and export. ``bench interchange`` checks that ``speculators`` computes the same logits."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Serving of block drafters: contexts, batching, eviction and sampling."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

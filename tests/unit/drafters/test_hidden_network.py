@@ -1,7 +1,5 @@
 """The block network computes the same results incrementally, in ragged batches and in training."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from paceline.drafters.hidden.attention import ContextCache, attend_blocks

@@ -3,8 +3,6 @@
 Subclasses decide what a page stores: tokens here, a real model's KV entries in tests/congruence.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from dataclasses import dataclass
 

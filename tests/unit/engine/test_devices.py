@@ -1,7 +1,5 @@
 """Sampling and hidden-state drafters work on any device."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Blocks copied between engines are prefix cache hits with the same results."""
 
-from __future__ import annotations
-
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.pages import KvRequest

@@ -1,7 +1,5 @@
 """The fake engine and its options."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Grammar masks, EOS handling, limits and compilation errors."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

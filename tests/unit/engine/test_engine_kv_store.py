@@ -1,7 +1,5 @@
 """The KV tensors have a fixed size. New pages are zeroed and shared pages are left intact."""
 
-from __future__ import annotations
-
 import psutil
 import torch
 from hypothesis import given

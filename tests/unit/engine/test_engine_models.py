@@ -1,7 +1,5 @@
 """Model name resolution, the model cache, loading errors and tokenizer files."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

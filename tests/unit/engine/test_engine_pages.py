@@ -1,7 +1,5 @@
 """Page allocation, prefix sharing, eviction and plan validation."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Under any sequence of operations, shared pages match their hashes and capacity is respected."""
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize

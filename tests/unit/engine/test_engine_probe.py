@@ -1,7 +1,5 @@
 """The load-time probe detects logits that are not batch-invariant."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from paceline.engine.backends.torch.linear import TiledLinear, packing_works

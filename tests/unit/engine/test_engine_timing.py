@@ -1,7 +1,5 @@
 """The start-up cost curve is measured quickly and is robust to other load."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from itertools import pairwise

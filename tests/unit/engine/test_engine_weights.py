@@ -1,7 +1,5 @@
 """Memory-mapped safetensors: file selection, content, lifetime and errors."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Expensive grammars hit deterministic limits, and fail only their own request."""
 
-from __future__ import annotations
-
 import json
 import random
 

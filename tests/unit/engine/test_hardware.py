@@ -1,7 +1,5 @@
 """Parsing /proc/cpuinfo on x86 and Arm."""
 
-from __future__ import annotations
-
 from platform import machine
 
 import pytest

@@ -1,7 +1,5 @@
 """What the compiled tool-call grammars accept and reject."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """The wheel build hook, without real compilation, which `make bench NAME=wheel` covers."""
 
-from __future__ import annotations
-
 import platform
 from pathlib import Path
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The YAML reader, through the configuration, guardrails and scenario files that use it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import paceline

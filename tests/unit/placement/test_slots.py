@@ -1,7 +1,5 @@
 """Fair sharing of concurrency slots, simulated in virtual time at ``TOKEN_S`` per output token."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Sealing and verifying block records."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The eviction policy: budget, parent invariant and scan resistance."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Maintenance of segment folders."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

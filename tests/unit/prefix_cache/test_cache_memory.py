@@ -1,7 +1,5 @@
 """The memory tier: integrity, budget and quotas."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from paceline.prefix_cache.memory import MemoryTier

@@ -1,7 +1,5 @@
 """Buffers are reused, but never while a view exists."""
 
-from __future__ import annotations
-
 import ctypes
 
 from hypothesis import given

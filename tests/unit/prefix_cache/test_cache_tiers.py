@@ -1,7 +1,5 @@
 """The tiered cache: store selection, write policies and the choice to recompute."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence

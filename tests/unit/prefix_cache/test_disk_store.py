@@ -1,7 +1,5 @@
 """The disk tier always returns and counts the outcome, whatever disks and other processes do."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import logging

@@ -1,7 +1,5 @@
 """The packed index behaves like a dict, also for a reader during its growth."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A real Cluster of three masters with replicas: one round trip per shard, and failures cost only cache hits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """The Redis tier on a real server: every failure is only a miss."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

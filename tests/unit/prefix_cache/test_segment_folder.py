@@ -1,7 +1,5 @@
 """Segment folders survive crashes and stay within their budget."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

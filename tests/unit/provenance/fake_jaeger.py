@@ -1,7 +1,5 @@
 """A fake of Jaeger's query APIs, in three generations. ``make traces`` uses a real Jaeger 1.31."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 

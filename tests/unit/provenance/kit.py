@@ -1,7 +1,5 @@
 """A router with a gRPC frontend, tracing and an audit log over scripted workers, and a runner for the CLI."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Audit log files: verification reports any tampering, and a failing disk leaves no torn record."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """The audit log matches what clients received, and the audit, replay and failures commands read it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import aclosing

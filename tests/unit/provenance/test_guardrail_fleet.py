@@ -1,7 +1,5 @@
 """Routers share guardrail state through a real Redis, keep it over a restart, and survive an invalid rules file."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

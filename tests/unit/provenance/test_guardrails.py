@@ -1,7 +1,5 @@
 """Guardrails on synthetic rounds, and in a router whose drafter degrades."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Router traces: levels, tail sampling, exporters and the ``paceline trace`` command."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """A client reports an outage of real servers, even while it is idle."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

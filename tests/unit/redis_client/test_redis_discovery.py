@@ -1,7 +1,5 @@
 """Discovery against old, locked, misconfigured and non-Redis servers."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

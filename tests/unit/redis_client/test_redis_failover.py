@@ -1,7 +1,5 @@
 """Every user of Redis follows a failover of real servers. ``python -m bench redis_failover`` measures how soon."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from array import array

@@ -1,7 +1,5 @@
 """The local Redis server starts, and never outlives its owner."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

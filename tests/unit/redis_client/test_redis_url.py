@@ -1,7 +1,5 @@
 """Redis URLs are parsed like those of other tools, and no part of a password is ever shown."""
 
-from __future__ import annotations
-
 import json
 import random
 import traceback

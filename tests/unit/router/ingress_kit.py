@@ -1,7 +1,5 @@
 """An in-process verifier for tests of the router's host process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A router over real streams to scripted workers, for tests."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

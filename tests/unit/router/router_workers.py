@@ -1,7 +1,5 @@
 """Scripted workers on real grpc.aio servers. A hash replaces the model, and a sleep the forward pass."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from abc import ABC, abstractmethod

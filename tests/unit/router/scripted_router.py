@@ -1,7 +1,5 @@
 """A scripted router backend for testing the frontends."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -78,7 +76,7 @@ class ScriptedRouter:
     """Set when a generator is closed before completion."""
     shut: bool = False
 
-    async def stream(self, request: Request, meter: object = None) -> AsyncGenerator[StreamEvent, None]:
+    async def stream(self, request: Request, meter: object = None) -> AsyncGenerator[StreamEvent]:
         self.requests.append(request)
         self.asked.set()
         if self.refuse is not None:
@@ -86,11 +84,11 @@ class ScriptedRouter:
         try:
             async for event in self._events(request):
                 yield event
-        except (GeneratorExit, asyncio.CancelledError):
+        except GeneratorExit, asyncio.CancelledError:
             self.closed.set()
             raise
 
-    async def _events(self, request: Request) -> AsyncGenerator[StreamEvent, None]:
+    async def _events(self, request: Request) -> AsyncGenerator[StreamEvent]:
         seed = request.sampling.seed or 7
         session = "session-1"
         model = MODEL
@@ -195,7 +193,7 @@ class FixedTextRouter(ScriptedRouter):
     per_round: int = 3
     tools_as: str = "hermes"
 
-    async def _events(self, request: Request) -> AsyncGenerator[StreamEvent, None]:
+    async def _events(self, request: Request) -> AsyncGenerator[StreamEvent]:
         turn = ChatTurn(request, ChatFormat(self.tools_as))
         self.requests[-1] = turn.request
         session = SessionSpec("s-1", (1, 2, 3), SamplingParams(), request.speculation)

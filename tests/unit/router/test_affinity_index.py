@@ -1,7 +1,5 @@
 """The Redis index through which routers share prompt placements."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from dataclasses import replace
 from itertools import count

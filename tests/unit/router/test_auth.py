@@ -1,7 +1,5 @@
 """API keys, the keys file and the Host header check."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

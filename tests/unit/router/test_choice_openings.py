@@ -1,7 +1,5 @@
 """The choices of a request open their sessions one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Both frontends treat untrusted input alike: API keys, item counts, quoted values and disconnects."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import hashlib

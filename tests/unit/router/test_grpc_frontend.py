@@ -1,7 +1,5 @@
 """The gRPC frontend over a real channel."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The router's host process with Ray Serve, against an in-process verifier."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Replacing any part of a valid body with any kind of JSON value never causes an internal error."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The HTTP frontend, tested with the OpenAI client over a real socket."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

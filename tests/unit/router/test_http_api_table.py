@@ -1,7 +1,5 @@
 """Checks docs/api.md against the parsers: every row's example behaves as stated, and every field has a row."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping

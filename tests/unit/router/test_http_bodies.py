@@ -1,7 +1,5 @@
 """Malformed and oversized request bodies are rejected with the right status."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import gzip

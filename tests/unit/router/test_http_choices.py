@@ -1,7 +1,5 @@
 """Multiple choices and log probabilities, tested with the OpenAI client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
@@ -26,7 +24,7 @@ class PerChoiceRouter(ScriptedRouter):
 
     fails: int = -1
 
-    async def _events(self, request: Request) -> AsyncGenerator[StreamEvent, None]:
+    async def _events(self, request: Request) -> AsyncGenerator[StreamEvent]:
         choice, sampling = request.choice, request.sampling
         prompt = request.tokens or (1, 2, 3)
         ids = (request.request_id, f"s{choice}", "fake", MODEL.fingerprint, MODEL.numerics_class)

@@ -1,7 +1,5 @@
 """The tokenizer, health and OpenAPI endpoints, and gzip, CORS and unknown-field handling."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from typing import Any

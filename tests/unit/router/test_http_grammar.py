@@ -1,7 +1,5 @@
 """Parsing of OpenAI's and vLLM's structured output fields."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Log probabilities match vLLM's format, except that tokens with identical text do not overwrite each other."""
 
-from __future__ import annotations
-
 import pytest
 from paceline.router.http.logprobs import TokenCursor, chat_logprobs, completion_logprobs, prompt_logprobs
 from paceline.text.output_processor import BYTE_SYMBOLS

@@ -1,7 +1,5 @@
 """Per-response speculation statistics, validated as the benchmarks that read them do."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

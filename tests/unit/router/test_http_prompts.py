@@ -1,7 +1,5 @@
 """Batched prompts and ``echo``, which evaluation harnesses use."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import openai

@@ -1,7 +1,5 @@
 """Per-token provenance in streams that request it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parsing of request fields. Every error must name the offending field."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

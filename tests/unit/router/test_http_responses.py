@@ -1,7 +1,5 @@
 """The Responses API, validated against the OpenAI client's types."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import openai

@@ -1,7 +1,5 @@
 """Tool calling, tested with the OpenAI client against a scripted router."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """How the web page is served: content security policy, caching and access."""
 
-from __future__ import annotations
-
 import gzip
 import re
 from collections.abc import AsyncIterator

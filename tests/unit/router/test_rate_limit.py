@@ -1,7 +1,5 @@
 """Per-key limits on requests and tokens per minute."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The router's status shows the state of Redis for the registry, affinity and continuations."""
 
-from __future__ import annotations
-
 from paceline.config.draft import ContinuationConfig, DraftConfig
 from paceline.config.router import RouterRegistry
 from paceline.discovery.heartbeats import HeartbeatRegistry

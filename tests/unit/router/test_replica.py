@@ -1,7 +1,5 @@
 """The replica without Ray, its lazy backend, port reservations and the reaper."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

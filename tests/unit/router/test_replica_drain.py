@@ -1,7 +1,5 @@
 """Draining a replica that shares its ports with another: requests finish, resume there, or fail explicitly."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """SIGTERM to one replica, to Ray's other processes, and to all processes of a router at once."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Every route and RPC of a running router passes the meter or is declared free, and none reveals others' load."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, closing, suppress

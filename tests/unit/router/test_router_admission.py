@@ -1,7 +1,5 @@
 """Waiting for a concurrency slot, and the event queue's backpressure."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

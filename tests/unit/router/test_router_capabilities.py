@@ -1,7 +1,5 @@
 """Capabilities from a verifier's Describe response through to the router's clients."""
 
-from __future__ import annotations
-
 import grpc
 import httpx
 import pytest

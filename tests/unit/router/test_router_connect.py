@@ -1,7 +1,5 @@
 """A failed connection attempt leaves nothing running, and nothing broken for the next one."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Worker failures, restarts and resumed requests never change the output tokens."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A link reconnects after any failure."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

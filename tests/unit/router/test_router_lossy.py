@@ -1,7 +1,5 @@
 """With relaxed acceptance, one lossy round marks the whole response lossy in every output format."""
 
-from __future__ import annotations
-
 import pytest
 from paceline.router.grpc.wire import to_response
 from paceline.router.http.metrics import ContributingModels, record

@@ -1,7 +1,5 @@
 """The router's metrics after requests with known rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A running request that migrates to another numerics class, as HTTP clients see it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncGenerator
 from dataclasses import replace
@@ -19,7 +17,7 @@ from tests.waiting import PATIENCE_S
 class Moving(ScriptedRouter):
     """Migrates to class "other" after its first round."""
 
-    async def stream(self, request: Request, meter: object = None) -> AsyncGenerator[StreamEvent, None]:
+    async def stream(self, request: Request, meter: object = None) -> AsyncGenerator[StreamEvent]:
         started: Started | None = None
         async for event in super().stream(request):
             yield event

@@ -1,7 +1,5 @@
 """Request defaults: the model's sampling options, and the remaining context as max_tokens."""
 
-from __future__ import annotations
-
 import json
 import random
 from pathlib import Path

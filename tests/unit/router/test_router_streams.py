@@ -1,7 +1,5 @@
 """The asyncio router over real grpc.aio streams to scripted workers."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from dataclasses import replace

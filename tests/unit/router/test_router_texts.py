@@ -1,7 +1,5 @@
 """Arbitrarily long texts are refused by length, or tokenised in helper processes off the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

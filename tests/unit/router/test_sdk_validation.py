@@ -1,7 +1,5 @@
 """The SDK refuses the same options as the server, in the same words."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

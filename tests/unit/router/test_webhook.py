@@ -1,7 +1,5 @@
 """Guardrail alerts against a webhook on loopback: redirects, timeouts, proxies and secrecy of the URL."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

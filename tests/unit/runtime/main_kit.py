@@ -1,7 +1,5 @@
 """Helpers for the tests of ``python -m paceline.draft`` and ``python -m paceline.verifier``."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

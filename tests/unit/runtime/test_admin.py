@@ -1,7 +1,5 @@
 """A worker's admin port: authentication, metrics and draining."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Circuit breaker state transitions."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Mutual TLS between services, HTTPS, and certificate rotation while serving."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial

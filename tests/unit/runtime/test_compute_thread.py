@@ -1,7 +1,5 @@
 """The thread in which an engine runs, seen from the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

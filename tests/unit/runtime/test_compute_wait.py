@@ -1,7 +1,5 @@
 """How long the threads of a worker's parallel regions wait before they sleep."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """No call site builds an error in a way that garbles its message."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Errors read as sentences, also after they are passed on."""
 
-from __future__ import annotations
-
 import errno
 import json
 from pathlib import Path

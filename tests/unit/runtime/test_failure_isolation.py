@@ -1,7 +1,5 @@
 """Bisection isolates failing items without affecting the others."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Clients that stop sending or reading do not block others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

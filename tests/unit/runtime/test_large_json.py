@@ -1,7 +1,5 @@
 """JSON that is serialised in pieces equals JSON that is serialised at once."""
 
-from __future__ import annotations
-
 from array import array
 
 from hypothesis import example, given

@@ -1,7 +1,5 @@
 """A malformed message on any stream is logged and affects nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """Repeated log messages are rate-limited."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

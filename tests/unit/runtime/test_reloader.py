@@ -18,7 +18,7 @@ def path(tmp_path: Path) -> Path:
 def read_number(path: Path) -> int:
     try:
         return int(path.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise InvalidRequest("file", expected="a number", got=path.name) from None
 
 

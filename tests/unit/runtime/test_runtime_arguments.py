@@ -1,7 +1,5 @@
 """The click commands of the ``python -m`` programs accept the command lines that argparse accepted."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

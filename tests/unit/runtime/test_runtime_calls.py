@@ -1,7 +1,5 @@
 """Stalled calls and unknown methods do not block other calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

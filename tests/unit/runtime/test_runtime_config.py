@@ -1,7 +1,5 @@
 """Configuration fails at start-up, naming the field; files and overrides say the same thing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

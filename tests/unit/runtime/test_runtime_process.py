@@ -1,7 +1,5 @@
 """Ready lines round-trip, and other lines are not mistaken for them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A worker's server over a real connection: health, reflection, a taken port, errors as statuses, a graceful stop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

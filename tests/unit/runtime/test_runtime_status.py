@@ -1,7 +1,5 @@
 """Every error round-trips through its status with the same text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import grpc

@@ -1,7 +1,5 @@
 """When either direction of a bidirectional call ends, so does the other."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Encoding and decoding with small tokenizers: special tokens, chat templates and errors."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

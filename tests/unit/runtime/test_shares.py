@@ -1,7 +1,5 @@
 """Shares of an amount, turns on threads, and work moved off the event loop."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Inherited ignored signals stay ignored, and test children do not inherit any."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The supervisor with tiny children: readiness, start failures, restarts, stop order and SIGKILL."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

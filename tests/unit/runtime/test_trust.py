@@ -1,7 +1,5 @@
 """Callers without the cluster token can only check health."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """``::``, on which the Helm chart's routers listen, accepts both address families."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing
 

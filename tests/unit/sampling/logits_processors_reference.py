@@ -1,7 +1,5 @@
 """A token-by-token reference implementation of the logits processors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

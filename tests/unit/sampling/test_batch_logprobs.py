@@ -1,7 +1,5 @@
 """Log probabilities do not depend on the batch that they are computed in."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from paceline.sampling.logprobs import batch_logprobs, compute_logprobs

@@ -1,7 +1,5 @@
 """Logits processors against a token-by-token reference, across verify lengths and edge cases."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The counter-based random generator and the sampling noise derived from it."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from paceline.sampling.noise import BLOCK, Noise, TensorNoise, _uniform53, philox

@@ -1,7 +1,5 @@
 """Rejection sampling against a reference, its output distribution, and relaxed acceptance."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The sampler against a reference implementation, its batch invariance, and edge cases."""
 
-from __future__ import annotations
-
 import math
 import random
 from itertools import accumulate, permutations

@@ -1,7 +1,5 @@
 """Parameters, digests, acceptance and totals."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

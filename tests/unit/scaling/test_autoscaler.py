@@ -1,7 +1,5 @@
 """The autoscaler against a fake API server and clock: its changes, its holds, and their reasons."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable

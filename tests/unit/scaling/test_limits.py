@@ -1,7 +1,5 @@
 """The autoscaler names what keeps it from following the load, and says how many workers the load needs."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 

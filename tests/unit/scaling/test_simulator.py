@@ -1,7 +1,5 @@
 """The simulator against arithmetic and queueing theory, its two modes against each other, and `paceline simulate`."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

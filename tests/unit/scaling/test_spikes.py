@@ -1,7 +1,5 @@
 """The planner's reaction to spikes, bursts and gradual changes of the load."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The estimate of a step's time by its rows."""
 
-from __future__ import annotations
-
 import math
 import random
 

@@ -1,7 +1,5 @@
 """Acceptance metrics and confidence calibration."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

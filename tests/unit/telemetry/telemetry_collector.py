@@ -1,7 +1,5 @@
 """An OTLP collector on the test's event loop. It stores the spans and metrics that it receives as plain values."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

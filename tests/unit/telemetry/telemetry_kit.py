@@ -1,7 +1,5 @@
 """Requests, rounds, runs and steps as the services describe them, for the tests of their spans."""
 
-from __future__ import annotations
-
 from paceline.types.facts import DraftPart, DraftRun, RoundFact, StepPart, StepRun
 from paceline.types.messages import (
     Finish,

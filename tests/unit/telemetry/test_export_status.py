@@ -1,7 +1,5 @@
 """Mistakes in the trace endpoint are named by `paceline serve`, `paceline status` and `paceline trace`."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import asynccontextmanager, closing, suppress

@@ -1,7 +1,5 @@
 """Metric storage that several processes share."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Metric definitions, their text format, and the queries that use them: examples, the dashboard and the alerts."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator
@@ -52,7 +50,7 @@ def query_errors(query: str) -> Iterator[str]:
         name = found[0].partition("{")[0]
         try:
             labels = labels_of(name) | SCRAPED
-        except (KeyError, AssertionError):
+        except KeyError, AssertionError:
             yield f"no metric {name}"
             continue
         known |= labels

@@ -1,7 +1,5 @@
 """The ``OTEL_*`` variables, with the real SDK and collectors on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

@@ -1,7 +1,5 @@
 """A collector that is missing, dead or hung costs serving nothing; contexts survive the wire."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

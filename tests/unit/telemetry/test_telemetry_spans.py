@@ -1,7 +1,5 @@
 """Spans end to end: through the real exporter to a real OTLP servicer, from the events that the services emit."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Incremental detokenization: whole characters, no prompt text, independent of token boundaries."""
 
-from __future__ import annotations
-
 from codecs import getincrementaldecoder
 from itertools import product
 

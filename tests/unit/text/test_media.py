@@ -1,7 +1,5 @@
 """Separating the media from a request leaves its text, and loses nothing."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

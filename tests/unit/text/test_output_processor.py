@@ -1,7 +1,5 @@
 """Output text and finish reason are the same whether built round by round or resumed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

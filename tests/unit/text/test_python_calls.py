@@ -64,7 +64,7 @@ def test_random_source_is_never_read_differently(family):
         try:
             (keyword,) = parse_call(f"f(x={source})").keywords
             expected = python_value(keyword.value)
-        except (SyntaxError, ValueError, TypeError, AttributeError):
+        except SyntaxError, ValueError, TypeError, AttributeError:
             continue
         calls = [value_of(arguments) for _, arguments in read(family, [CALLS[family] % source], TOOLS).calls]
         assert canonical(calls) in ("[]", canonical([{"x": expected}])), source

@@ -1,7 +1,5 @@
 """The stop string matcher against a search of the whole text, under every chunking."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tool-call parsers handle each model family's output under every chunking."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from typing import get_args

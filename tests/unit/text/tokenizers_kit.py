@@ -1,7 +1,5 @@
 """Small tokenizers of each common kind, with an independent reference for their tokens' bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache

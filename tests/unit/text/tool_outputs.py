@@ -1,7 +1,5 @@
 """Tool-call outputs of each model family, in the documented forms and with common mistakes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

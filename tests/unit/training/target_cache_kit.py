@@ -1,7 +1,5 @@
 """Test samples, and an independent reader written from DeepSpec's format documentation."""
 
-from __future__ import annotations
-
 import json
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Structured prompts: every template fills, embedded data stays intact, and there are many."""
 
-from __future__ import annotations
-
 import json
 import re
 from random import Random

@@ -1,7 +1,5 @@
 """Prompt templates: slots are filled, numbers meet their conditions, and every phrasing is reachable."""
 
-from __future__ import annotations
-
 import re
 from random import Random
 

@@ -1,7 +1,5 @@
 """A sample set spans several caches, and keeps the order that saved runs resume from."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Target caches round-trip through our reader and through an independent one."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from pathlib import Path

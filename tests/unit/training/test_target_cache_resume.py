@@ -1,7 +1,5 @@
 """A writer killed at any byte resumes, losing only the sample in progress."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 from itertools import pairwise

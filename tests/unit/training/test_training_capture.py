@@ -1,7 +1,5 @@
 """Capture with a fake target: results do not depend on batching, partitioning or interruptions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace

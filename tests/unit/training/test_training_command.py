@@ -1,7 +1,5 @@
 """``python -m paceline.training``: argument errors, a short run, and the capture of a quick run."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

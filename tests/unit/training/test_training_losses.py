@@ -1,7 +1,5 @@
 """The fused loss against its formula, in value and in gradient."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Function completion problems: their examples are correct, and a prompt never shows the solution."""
 
-from __future__ import annotations
-
 import ast
 import doctest
 import re

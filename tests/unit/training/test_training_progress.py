@@ -1,7 +1,5 @@
 """Progress output when standard error is not a terminal."""
 
-from __future__ import annotations
-
 import pytest
 from paceline.training.progress import LOG_INTERVAL_S, CaptureProgress, ProgressBar, TrainingProgress
 from paceline.training.trainer import TrainingReport

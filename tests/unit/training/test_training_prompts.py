@@ -1,7 +1,5 @@
 """Training prompts: every domain is deterministic, free of duplicates, well-formed and large enough."""
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import islice, repeat

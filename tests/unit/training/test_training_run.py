@@ -1,7 +1,5 @@
 """Training runs on a tiny target: learning, bitwise reproducible resumption, and validation."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The saved state of a training run."""
 
-from __future__ import annotations
-
 import pickle
 import zipfile
 from pathlib import Path

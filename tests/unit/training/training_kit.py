@@ -1,7 +1,5 @@
 """Target caches and training runs for a tiny target model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A verifier over a fake engine that captures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

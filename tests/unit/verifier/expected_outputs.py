@@ -1,7 +1,5 @@
 """The output of the scripted target model without speculation."""
 
-from __future__ import annotations
-
 from tests.unit.verifier.verifier_kit import VOCAB, opening, plain
 
 S1 = opening()

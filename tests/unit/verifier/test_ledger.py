@@ -1,7 +1,5 @@
 """Fencing: which rounds a session admits (docs/design/protocol.md)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A heavy tenant's rows are limited only beside a light tenant, and only as far as they lengthen the step."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

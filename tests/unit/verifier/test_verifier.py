@@ -1,7 +1,5 @@
 """The verifier, operation by operation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

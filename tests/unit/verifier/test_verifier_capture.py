@@ -1,7 +1,5 @@
 """Live capture stores what was served, only for tenants that opted in, within memory and disk budgets."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

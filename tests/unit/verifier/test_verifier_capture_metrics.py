@@ -1,7 +1,5 @@
 """The metrics that live capture exports."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

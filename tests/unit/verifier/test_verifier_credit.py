@@ -1,7 +1,5 @@
 """A verifier decodes on credit, uses buffered drafts, and overlaps steps, all without changing the output."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Routing, flow control and backfill of context features."""
 
-from __future__ import annotations
-
 from paceline.engine.interface import Slice, StepPlan
 from paceline.types.features import FeatureChunk, FeatureWant, Feed
 from paceline.types.params import SamplingParams

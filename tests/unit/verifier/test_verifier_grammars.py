@@ -1,7 +1,5 @@
 """Grammar compilation: off the event loop, with field-level errors, a timeout and a queue limit."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Heartbeats show that a verifier is alive and which rounds it has, even if only one end has been upgraded."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sessions opened, opened again, refused, released and expired."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

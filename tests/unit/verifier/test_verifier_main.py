@@ -1,7 +1,5 @@
 """The verifier process: its description, startup and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from typing import Any

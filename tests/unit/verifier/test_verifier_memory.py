@@ -1,7 +1,5 @@
 """The memory use of a verifier with a real engine does not grow with the number of sessions served."""
 
-from __future__ import annotations
-
 import gc
 
 import psutil

@@ -1,7 +1,5 @@
 """The verifier's metrics after known steps."""
 
-from __future__ import annotations
-
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.types.facts import StepRun

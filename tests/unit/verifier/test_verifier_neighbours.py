@@ -1,7 +1,5 @@
 """Failing sessions leave the other sessions of their steps bitwise unchanged, in every mode."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A session that raises errors does not affect other sessions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 

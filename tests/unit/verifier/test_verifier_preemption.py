@@ -1,7 +1,5 @@
 """Preemption: more sessions run than fit at full length, and their outputs are unchanged."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.types.messages import SessionOpen, Verdict

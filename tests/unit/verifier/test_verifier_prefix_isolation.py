@@ -1,7 +1,5 @@
 """Clusters that share one Redis reuse each other's KV blocks only if they run the same model."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The KV connector: sessions load prefixes that another engine computed, with unchanged outputs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

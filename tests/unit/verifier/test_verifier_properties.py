@@ -1,7 +1,5 @@
 """Whatever happens in whatever order, a session's tokens and text are those of plain decoding."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Rejection mode and relaxed acceptance from drafter to verdict, including the draft distributions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

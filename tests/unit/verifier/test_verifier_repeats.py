@@ -1,7 +1,5 @@
 """Duplicate, late and superseding rounds, and steps shared between routers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

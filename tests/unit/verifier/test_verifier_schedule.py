@@ -1,7 +1,5 @@
 """The token budget is respected and divided fairly, and no session starves."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from paceline.speculation.cost import CostCurve

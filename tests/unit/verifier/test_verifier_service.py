@@ -1,7 +1,5 @@
 """VerifierService in process, over a real channel."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fault isolation in the service: malformed rounds, lost streams and engine failures."""
 
-from __future__ import annotations
-
 import pytest
 from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
 from paceline.types import wire

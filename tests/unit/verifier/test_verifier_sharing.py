@@ -1,7 +1,5 @@
 """Prefix caching: sessions of one tenant reuse computed tokens, with unchanged outputs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from paceline.types.facts import StepPart

@@ -1,7 +1,5 @@
 """The step loop sends a step's results while the engine runs the next step."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Shared test helpers: a tiny scripted model, its plain decoding, and a detokenizer for it."""
 
-from __future__ import annotations
-
 import zlib
 from array import array
 from collections.abc import Sequence

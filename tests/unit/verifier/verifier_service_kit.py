@@ -1,7 +1,5 @@
 """A verifier service on its own gRPC server, for tests."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import AsyncIterator

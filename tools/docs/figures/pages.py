@@ -1,7 +1,5 @@
 """Renders the templates in this folder."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads the curves of ``bench pools`` from its report, and scales them for the plot."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds figures in benchmark reports, and remembers where they were measured."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from dataclasses import dataclass

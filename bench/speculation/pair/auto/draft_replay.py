@@ -1,7 +1,5 @@
 """Runs a draft model in this process along a known output, which needs none of the target's weights."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The speedup of a small edit to a file, with and without the file as OpenAI's ``prediction``."""
 
-from __future__ import annotations
-
 import difflib
 import time
 from functools import partial

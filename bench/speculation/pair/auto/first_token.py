@@ -1,7 +1,5 @@
 """The time to the first token after a long prompt that is in no prefix cache."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from dataclasses import replace
 from itertools import cycle, islice

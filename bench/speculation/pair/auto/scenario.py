@@ -20,8 +20,6 @@ of the case's own rounds, and the draft model replays the outputs alone. --repor
 soon as it ends.
 """
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Sequence
 from functools import partial

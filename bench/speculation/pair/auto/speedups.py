@@ -1,7 +1,5 @@
 """The speedup of default settings on short prompts, beside the ceiling of ``bench.speculation.pair.ceiling``."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The target's step time by rows, from the rounds that a case has run anyway."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Mapping
 from typing import Any

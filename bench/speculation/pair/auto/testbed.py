@@ -1,7 +1,5 @@
 """A cluster that chooses its own draft model, and whose router reports the duration of every round."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from argparse import Namespace

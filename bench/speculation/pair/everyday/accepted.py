@@ -1,7 +1,5 @@
 """The draft model's accepted length at a fixed K, by language, against that of release 0.4.0."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import chain

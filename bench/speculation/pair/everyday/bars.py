@@ -1,7 +1,5 @@
 """Judges whole requests. Each function prints its figures, and returns whether they meet their bars."""
 
-from __future__ import annotations
-
 import re
 import statistics
 

@@ -1,7 +1,5 @@
 """The measures of one format with one kernel variant. Each collects its samples and judges them."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from paceline.types.workers import AUTO

@@ -20,8 +20,6 @@ same command resumes a killed run, and further measures or conversations add onl
 --auto measures greedy decoding by kind of text, and has its own --help.
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
 from itertools import product

@@ -3,8 +3,6 @@
 A first, uncached answer gives the prefill time. The request is then repeated at each K, with drafts from that answer.
 """
 
-from __future__ import annotations
-
 import secrets
 import statistics
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Command lines for vLLM, SGLang and TGI. Each function raises Inexpressible."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path
@@ -94,7 +92,7 @@ def _require_deepspec_layout(candidate: DrafterOption) -> None:
         config = json.loads(Path(absolute(candidate.model), "config.json").read_bytes())
         vocab_size = config["transformer_layer_config"]["vocab_size"]
         fits = config["draft_vocab_size"] == vocab_size and config["sample_from_anchor"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return  # the export reports what is wrong with the folder
     if not fits:
         raise Inexpressible(

@@ -1,7 +1,5 @@
 """Values for Paceline's Helm chart."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

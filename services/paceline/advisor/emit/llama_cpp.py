@@ -1,7 +1,5 @@
 """A command line for llama.cpp's server."""
 
-from __future__ import annotations
-
 from paceline.advisor.advice import CHECKPOINT_METHODS, DrafterOption, Target
 from paceline.advisor.emit.names import Model, foreign
 from paceline.advisor.emit.settings import Command, Inexpressible, Note, Settings, as_shell

@@ -1,7 +1,5 @@
 """Translates Paceline's model names, which other systems and other working directories cannot resolve."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What every system's writer returns, and how it becomes text."""
 
-from __future__ import annotations
-
 import shlex
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Chooses what each system can be told, and explains it in a leading comment."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

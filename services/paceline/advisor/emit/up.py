@@ -1,7 +1,5 @@
 """Settings for ``paceline serve``."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from typing import Any

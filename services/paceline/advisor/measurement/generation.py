@@ -1,7 +1,5 @@
 """Generates the target's answers by plain decoding, with continuous batching."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Computes a text's KV cache in chunks, reusing the engine's prefix cache."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from paceline.engine.interface import Engine, Slice, SliceResult, StepPlan

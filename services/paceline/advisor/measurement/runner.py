@@ -1,7 +1,5 @@
 """Loads the target and each candidate in turn, and takes from them the answers, predictions and step times."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Records a drafter's predictions at every position of one answer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean

@@ -3,15 +3,12 @@
 Shapes are timed in interleaved passes. The median counts rather than the minimum, because serving sees typical steps.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from paceline.advisor.measurement.prefill import GREEDY, max_length, prefill
 from paceline.advisor.measurement.scoring import open_session
@@ -22,8 +19,6 @@ from paceline.engine.interface import Engine, Slice, StepPlan
 from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange
 from paceline.round_simulator.step_times import StepTimes
 from paceline.types.errors import InvalidRequest
-
-T = TypeVar("T")
 
 MIN_PASSES = 3
 MAX_PASSES = 15
@@ -160,7 +155,7 @@ def _propose_s(drafter: Drafter, requests: Sequence[DraftRequest]) -> float:
     return time.perf_counter() - started_s
 
 
-def _time_shapes(steps: Mapping[T, Callable[[], float]]) -> tuple[dict[T, float], float]:
+def _time_shapes[T](steps: Mapping[T, Callable[[], float]]) -> tuple[dict[T, float], float]:
     """Return the median step time of each batch shape, and the pooled standard deviation of the log step times."""
     deadline_s = time.monotonic() + BUDGET_S
     passes: list[dict[T, float]] = []

@@ -1,7 +1,5 @@
 """The wording and tables that the terminal and HTML reports share. Each renderer escapes the strings itself."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.advisor.advice import Advice, Capacity, Estimate, LoadPrediction

@@ -1,7 +1,5 @@
 """The report as one HTML page that has no script and loads nothing."""
 
-from __future__ import annotations
-
 import re
 from importlib.resources import files
 

@@ -1,7 +1,5 @@
 """Lay out the HTML report's plots. Positions are percentages of the frame, so text keeps its size on any screen."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import astuple, dataclass, field

@@ -1,7 +1,5 @@
 """The report as plain text. The recommendation comes last, so that it stays on the screen."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """Predicts request durations under Paceline's default settings, by serving the recorded answers in virtual time."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

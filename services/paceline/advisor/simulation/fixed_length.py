@@ -3,8 +3,6 @@
 Each function returns the machine time that each exchange takes: its prefill, and its share of each of its rounds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.advisor.simulation.adaptive import Deployment, ScoredDrafter

@@ -1,7 +1,5 @@
 """Runs commands that need torch as separate programs, so that the CLI itself never imports it."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

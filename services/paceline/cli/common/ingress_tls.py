@@ -1,7 +1,5 @@
 """Options with which a command connects to a router that has ``ingress_tls``."""
 
-from __future__ import annotations
-
 import functools
 import ssl
 from collections.abc import Callable

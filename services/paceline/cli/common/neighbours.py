@@ -1,7 +1,5 @@
 """What a router reports about its trace collector and its autoscaler."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Options that several commands share."""
 
-from __future__ import annotations
-
 import click
 
 DEFAULT_GRPC_ADDRESS = "127.0.0.1:9000"

@@ -1,7 +1,5 @@
 """Reads a router's HTTP endpoints, with errors that name the cause."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Generation options, streamed output and the summary line, shared by ``generate`` and ``chat``."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import sys

@@ -1,7 +1,5 @@
 """``paceline chat``."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Sequence

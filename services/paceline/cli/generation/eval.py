@@ -1,7 +1,5 @@
 """``paceline eval``."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import math

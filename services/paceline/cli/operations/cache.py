@@ -1,7 +1,5 @@
 """``paceline cache``: inspect and maintain the prefix cache."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """``paceline doctor``."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.metadata
 import json

@@ -1,7 +1,5 @@
 """``paceline drain``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable

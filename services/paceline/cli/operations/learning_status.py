@@ -1,7 +1,5 @@
 """Describes the learned drafter versions for ``paceline status`` and ``paceline learn status``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``paceline models``."""
 
-from __future__ import annotations
-
 import sys
 import time
 

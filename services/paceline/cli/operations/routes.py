@@ -1,7 +1,5 @@
 """``paceline routes``."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Speculation statistics from a router's metrics, summed over its replicas."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any

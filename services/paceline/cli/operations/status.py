@@ -1,7 +1,5 @@
 """``paceline status``."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Lays out a router's status for ``paceline status --details``, whatever fields its release has."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """``paceline autoscale``."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -1,7 +1,5 @@
 """``paceline simulate``."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

@@ -1,7 +1,5 @@
 """``paceline audit``."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

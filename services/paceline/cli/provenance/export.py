@@ -1,7 +1,5 @@
 """``paceline audit --export``."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """``paceline failures``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``paceline guardrails``."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path

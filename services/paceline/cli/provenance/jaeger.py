@@ -3,8 +3,6 @@
 Both are needed: older versions cannot search by attribute in v3, and versions after 2.20 have no other search.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

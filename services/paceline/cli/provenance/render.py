@@ -1,7 +1,5 @@
 """Renders audited requests for the terminal and as HTML. All text from clients and models is escaped."""
 
-from __future__ import annotations
-
 import html
 import json
 from collections.abc import Callable, Iterable, Sequence

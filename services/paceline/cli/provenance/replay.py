@@ -1,7 +1,5 @@
 """``paceline replay``."""
 
-from __future__ import annotations
-
 import secrets
 import sys
 from pathlib import Path

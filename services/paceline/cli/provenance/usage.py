@@ -1,7 +1,5 @@
 """``paceline usage``."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter, defaultdict

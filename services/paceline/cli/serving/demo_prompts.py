@@ -1,7 +1,5 @@
 """The prompts of ``paceline serve --demo``: one for each kind of text, since the kind decides the speed-up."""
 
-from __future__ import annotations
-
 _FILE = """def pace(distance, time):
     if distance <= 0:
         raise ValueError("distance must be positive")

@@ -1,7 +1,5 @@
 """``paceline serve --demo``: the same prompts with and without speculation, side by side."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Translates vLLM's options for the sampling defaults into settings."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

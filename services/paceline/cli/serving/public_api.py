@@ -1,7 +1,5 @@
 """Where the HTTP and gRPC APIs of ``paceline serve`` listen, and who may call them."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 
@@ -66,6 +64,6 @@ def check_access(spec: ClusterSpec) -> None:
 def _can_listen(host: str, port: int) -> bool:
     try:
         require_free("port", host, port)
-    except (InvalidRequest, UnicodeError):  # the latter for a name that DNS could not hold
+    except InvalidRequest, UnicodeError:  # the latter for a name that DNS could not hold
         return False
     return True

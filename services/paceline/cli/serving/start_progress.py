@@ -1,7 +1,5 @@
 """The progress display of ``paceline serve`` while its processes start."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

@@ -1,7 +1,5 @@
 """How ``paceline serve`` answers SIGINT, SIGTERM and SIGHUP."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

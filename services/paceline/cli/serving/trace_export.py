@@ -1,7 +1,5 @@
 """Tells the user of ``paceline serve`` where traces go, and when they stop or start arriving."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

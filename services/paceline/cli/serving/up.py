@@ -1,7 +1,5 @@
 """``paceline up``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys
@@ -250,7 +248,7 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
                     async with reporting_export(telemetry, lambda state: progress.note(f"traces         {state}")):
                         await _welcome(cluster, api_key, progress, measure=measure, chats=chats)
                         raise Unavailable(await cluster.failed())
-        except (asyncio.CancelledError, StartFailed):  # the same signal may have ended a loading worker
+        except asyncio.CancelledError, StartFailed:  # the same signal may have ended a loading worker
             if not received_signals:
                 raise
             progress.note("stopped")

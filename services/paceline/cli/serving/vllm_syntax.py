@@ -1,7 +1,5 @@
 """Lets ``paceline serve`` read a command line that was written for ``vllm serve``."""
 
-from __future__ import annotations
-
 import difflib
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Startup output of ``paceline serve``: usage hints, active drafters and the measured speed-up."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

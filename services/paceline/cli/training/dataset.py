@@ -1,7 +1,5 @@
 """``paceline dataset``: manage target caches, the training data of drafters."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import time
@@ -9,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from rich.console import Console
@@ -33,10 +31,8 @@ _FOLDER = click.Path(path_type=Path)
 MAX_LISTED = 20  # longer lists are truncated
 DAY_S = 86_400.0
 
-_C = TypeVar("_C", bound=Callable[..., Any])
 
-
-def _redis_option(command: _C) -> _C:
+def _redis_option[C: Callable[..., Any]](command: C) -> C:
     return click.option(
         "--redis",
         "url",

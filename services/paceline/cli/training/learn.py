@@ -1,7 +1,5 @@
 """``paceline learn``."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

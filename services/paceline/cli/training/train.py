@@ -1,7 +1,5 @@
 """``paceline train``."""
 
-from __future__ import annotations
-
 import click
 
 from paceline.cli.common.delegate import exec_module

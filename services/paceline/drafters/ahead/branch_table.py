@@ -4,8 +4,6 @@ The arrays are short, so NumPy's cost per call dominates. That is several times 
 with broadcasting, casts or Python scalars. Tables are therefore flat, and constants are arrays without dimensions.
 """
 
-from __future__ import annotations
-
 from itertools import count
 
 import numpy as np

@@ -4,8 +4,6 @@ Each session has one ordinary draft, its *chain*. It grows by a step in every pa
 the text when the text contradicts it or reaches its end.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

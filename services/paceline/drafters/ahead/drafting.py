@@ -5,8 +5,6 @@ GPU that call runs several steps, so that the host neither waits for each token 
 The next pass begins before the trees are handed over, so the GPU computes while they are packed and sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """A session that is drafted ahead: its standing request, and the rare events in the life of its tree."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -10,8 +10,6 @@ a refuted one instead: that is rolled back to where it left the text, and catche
 A node's *surprise* is the negative logarithm of the probability that the text reaches it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from typing import NamedTuple

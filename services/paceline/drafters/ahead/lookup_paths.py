@@ -4,8 +4,6 @@ A search mostly finds nothing worth verifying. So a path is reused while the tex
 are copying search at once when it runs out. The others take turns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import nsmallest

@@ -3,8 +3,6 @@
 More branches cover more rejections, but slow the steps down and so shorten the trees.
 """
 
-from __future__ import annotations
-
 import math
 
 from paceline.speculation.cost import MAX_SLOWDOWN

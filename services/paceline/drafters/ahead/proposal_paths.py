@@ -1,7 +1,5 @@
 """Serves standing requests for a drafter that only proposes: each of its proposals becomes a tree with one path."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple

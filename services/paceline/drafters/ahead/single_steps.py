@@ -1,7 +1,5 @@
 """Extends branches by one token, where the host must see each token or reading it is free."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.engine import isolation

@@ -1,7 +1,5 @@
 """``python -m paceline.drafters.hidden``, which ``paceline drafter`` runs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each row of a block attends to the context before the block's anchor and, bidirectionally, to the block itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

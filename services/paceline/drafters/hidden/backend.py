@@ -3,8 +3,6 @@
 Shapes use S for sessions, K for draft tokens, H for the hidden size and Vd for the draft vocabulary size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

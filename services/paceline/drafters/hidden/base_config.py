@@ -4,12 +4,10 @@ The file follows vLLM's ``speculators`` package. Fields that it lacks go in an e
 preserves. Its layer ids are one higher than ours: it numbers the embedding output 0 and decoder layer i's output i + 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.types.errors import Described, InvalidRequest, Unsupported
 from paceline.types.format_version import check_format_version
@@ -17,7 +15,6 @@ from paceline.types.format_version import check_format_version
 FORMAT_VERSION = 1  # of the ``paceline`` block
 SPECULATORS_VERSION = "0.9.0"
 
-_T = TypeVar("_T")
 _TYPE_NAMES: dict[type, str] = {
     int: "an integer",
     float: "a number",
@@ -191,7 +188,7 @@ def require_value(field: str, got: object, supported: object) -> None:
         raise Unsupported(field, got=got, hint=f"it must be {supported!r}")
 
 
-def get_field(data: Mapping[str, Any], field: str, value_type: type[_T], default: _T | None = None) -> _T:
+def get_field[T](data: Mapping[str, Any], field: str, value_type: type[T], default: T | None = None) -> T:
     """Return a field, or the default if it is absent or null. Raises InvalidRequest unless the result has the type."""
     value = data.get(field)
     value = default if value is None else value

@@ -5,8 +5,6 @@ fingerprint. An EAGLE-3 checkpoint has its own LM head, and may have its own emb
 int8 with one scale per row, and are dequantised on load.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The configuration of DSpark and DFlash drafters. Does not import torch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Unlike our checkpoints, those of ``speculators`` include the LM head's rows for 
 same tensor names with a flat Qwen3 config, and always has the full vocabulary, the embedding and the LM head.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from pathlib import Path

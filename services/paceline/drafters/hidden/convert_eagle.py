@@ -4,8 +4,6 @@ The latter has a flat Llama config (architecture ``LlamaForCausalLMEagle3``) and
 ``pytorch_model.bin``. Both omit transformers' defaults, and most checkpoints leave the target layers to convention.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Sampling matches the target's: it uses the request's parameters and the position
 Tokens outside the draft vocabulary have probability zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 

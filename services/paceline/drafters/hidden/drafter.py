@@ -5,8 +5,6 @@ rejection needs no rollback. One pass drafts for a batch of sessions. A draft re
 because its features are late, lost or evicted, gets an empty proposal.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import time

@@ -3,8 +3,6 @@
 The pass reads few weights, so running its heads and sampler as torch operations would double its time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.drafters.hidden.draft_sampler import DraftInProgress

@@ -3,8 +3,6 @@
 A layer delegates attention to an ``Attend`` callback, so that training and serving share all other arithmetic.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 That release dequantised a 4-bit GGUF copy of the demo model. Later ones use the original weights under the same name.
 """
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

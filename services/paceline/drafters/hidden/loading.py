@@ -1,7 +1,5 @@
 """Loads the two halves of a hidden-state drafter: the projector for the verifier, the network for the draft worker."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

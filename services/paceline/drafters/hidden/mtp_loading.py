@@ -1,7 +1,5 @@
 """Loads a model folder's MTP head as a drafter."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs a block drafter on the kernels of an engine backend."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -6,8 +6,6 @@ to them and to itself in one pass. The target's LM head, restricted to the draft
 Markov head adds a bias for the previous token, and the confidence head estimates the acceptance probability.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Runs a block drafter on a GPU: all sessions at once, in shapes that CUDA graphs can capture."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -4,8 +4,6 @@ A batch's contexts are cut into tiles of equal length, which are attended to sep
 in Flash-Decoding. Shapes thus depend only on the numbers of sessions and tiles, and not on the longest context.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import numpy as np

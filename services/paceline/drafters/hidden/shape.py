@@ -1,7 +1,5 @@
 """The shape of a new drafter. This module does not import torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

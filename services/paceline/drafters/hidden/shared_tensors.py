@@ -1,7 +1,5 @@
 """Lets a drafter and its learned versions hold the target's embedding and LM head only once."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from weakref import WeakValueDictionary
 

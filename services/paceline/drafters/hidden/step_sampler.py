@@ -1,7 +1,5 @@
 """Samples one draft token per session on the device, in shapes that CUDA graphs can capture."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Reads individual tensors from the target's folder, so that a drafter need not load the whole model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Runs a block drafter in torch, in any dtype. On the CPU it is slower than ``native_backend``."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 

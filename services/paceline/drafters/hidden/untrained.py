@@ -1,7 +1,5 @@
 """The parts of a new drafter that follow from its target, so that verifiers can know them before it is trained."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

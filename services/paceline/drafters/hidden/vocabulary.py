@@ -4,8 +4,6 @@ Checkpoints store it as EAGLE-3 and ``speculators`` do: ``d2t[i]`` is draft toke
 is whether target token t is included.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -8,8 +8,6 @@ All cache salts share the ring, so that they cannot multiply the tenant's quota.
 Not thread-safe.
 """
 
-from __future__ import annotations
-
 import threading
 import zlib
 from array import array

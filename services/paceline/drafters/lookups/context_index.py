@@ -4,8 +4,6 @@ An agent sends its whole conversation in every turn, and writes little. So nothi
 tokens, which takes microseconds, whereas a hash table would take a thousand scans to build.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 

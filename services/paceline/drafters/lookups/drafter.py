@@ -7,8 +7,6 @@ In a file with similar lines, the last tokens alone often point to the wrong pla
 passage that it last copied, and prefers occurrences near it. It begins with the completion of a similar prompt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial

@@ -8,8 +8,6 @@ completion sampled with the same seed is not. Such a session gets no drafts whil
 stored. Completions that drafts influenced (rejection mode, relaxed acceptance) are never stored.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from array import array

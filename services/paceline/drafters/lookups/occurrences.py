@@ -3,8 +3,6 @@
 Runs of tokens are compared as large integers, which takes one operation instead of one for each token.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from typing import NamedTuple

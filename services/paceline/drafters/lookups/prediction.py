@@ -1,7 +1,5 @@
 """The lookup that drafts from a request's predicted output. ``speculation.prediction`` finds the place in it."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass

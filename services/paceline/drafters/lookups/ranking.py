@@ -5,8 +5,6 @@ bucket of the token's estimated chance of acceptance, which ``auto`` calibrates.
 transcripts; see ``python -m bench lookups``.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from bisect import bisect_left

@@ -4,8 +4,6 @@ A draft token either starts a target token or lengthens the last one, as a line 
 tokens that lead to the same target token pool their probability, and get the noise with which the target samples it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A session's committed text in the draft model's tokens, updated at a constant cost per round."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

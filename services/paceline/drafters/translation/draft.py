@@ -1,7 +1,5 @@
 """One translated draft in progress: the engine steps through draft tokens, and the proposal has target tokens."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import numpy as np

@@ -4,8 +4,6 @@ Sessions, requests and proposals hold target tokens, so nothing outside this pac
 token is chosen on the host, so this drafter does not loop on a device, and drafts ahead without branches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from paceline.drafters.ahead.chain_drafting import ChainDrafting

@@ -5,8 +5,6 @@ that stops there looks complete, but is always rejected. Fragments are rare in E
 so each session learns their rate from its own text.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import accumulate

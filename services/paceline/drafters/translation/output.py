@@ -1,7 +1,5 @@
 """Turns the bytes that a draft model generates into target tokens with confidences."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Mapping

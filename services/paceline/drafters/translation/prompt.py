@@ -4,8 +4,6 @@ A draft worker receives only tokens, so the messages are recovered from the mark
 between them. A prompt without those markers is plain text.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

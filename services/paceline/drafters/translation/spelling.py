@@ -1,7 +1,5 @@
 """A tokenizer as a mapping between tokens and bytes, valid at any point of a text."""
 
-from __future__ import annotations
-
 import json
 import re
 from codecs import utf_8_decode

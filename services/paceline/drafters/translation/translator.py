@@ -1,7 +1,5 @@
 """What one pair of tokenizers has in common, computed once at start-up."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

@@ -3,12 +3,10 @@
 Shapes use N for the number of rows (tokens) in a step, H for the hidden size and V for the vocabulary size.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from torch import Tensor, nn
 
@@ -24,7 +22,6 @@ from paceline.engine.probe import ModelTrace
 from paceline.sampling.sampler import FastSampler
 from paceline.types.errors import InvalidRequest
 
-T = TypeVar("T")
 AUTO = "auto"  # the default of engine.numerics
 MATMUL_ENV = "PACELINE_MATMUL"
 
@@ -92,7 +89,7 @@ class FusedModel(Protocol):
     def rotary_fingerprint(self) -> str:
         """Hash the rotary frequencies, which torch computed and which may therefore differ between machines."""
 
-    def hold_threads(self, work: Callable[[], T], /) -> T:
+    def hold_threads[T](self, work: Callable[[], T], /) -> T:
         """Run ``work`` with the compute threads kept awake between its kernel calls."""
 
     def hidden_states(self, tokens: Tensor, positions: Tensor, images: ImageRows | None = None) -> Tensor:

@@ -1,7 +1,5 @@
 """Selects a backend. Implementations are imported lazily, so that one may depend on packages that are not installed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Reports layers that the CPU kernels could run, but whose results differed from transformers' at the first load."""
 
-from __future__ import annotations
-
 from paceline.engine.probe import ModelTrace
 
 

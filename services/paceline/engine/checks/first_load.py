@@ -1,7 +1,5 @@
 """Compares a new engine with transformers, at a model's first load."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor

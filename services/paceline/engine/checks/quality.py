@@ -1,7 +1,5 @@
 """Measures how far quantising at load time moves a model's next-token distributions."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path

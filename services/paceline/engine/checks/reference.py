@@ -8,8 +8,6 @@ computed once in a subprocess and cached:
     python -m paceline.engine.checks.reference FOLDER DTYPE LAYERS|all TARGET.safetensors
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """An engine around the fake model, with real KV pages and the real sampler's results."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 import time

@@ -1,7 +1,5 @@
 """Hidden states and context features of the fake engine."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Counts a stand-in engine's steps and CPU time, so that a benchmark can tell them apart from the service's."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

@@ -4,8 +4,6 @@ A fake with ``quality`` below 1 is a draft model for the fake with the same seed
 independent noise, so the acceptance rate falls with the quality.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The options in a fake model's name."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, fields
@@ -42,7 +40,7 @@ class FakeOptions:
 def parse_options(name: str) -> FakeOptions:
     """Parse a name such as ``fake:quality=0.8,step_ms=2``. Raises InvalidRequest for an unknown or malformed option."""
     kinds: dict[str, Callable[[str], int | float]] = {
-        field.name: int if field.type == "int" else float for field in fields(FakeOptions)
+        field.name: int if field.type is int else float for field in fields(FakeOptions)
     }
     values: dict[str, int | float] = {}
     head, _, tail = name.partition(":")

@@ -1,7 +1,5 @@
 """Samples all rows of a stand-in engine at once, with the real sampler's results but none of its objects per row."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import NamedTuple

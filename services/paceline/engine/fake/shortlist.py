@@ -1,7 +1,5 @@
 """Gumbel-max scores of the fake model's likely tokens: letters, space and EOS. Skipping the rest saves CPU time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """A byte-level tokenizer for the fake engine: one token per byte, two special tokens, a ChatML template."""
 
-from __future__ import annotations
-
 import json
 
 from tokenizers import AddedToken, Tokenizer, decoders, pre_tokenizers

@@ -4,8 +4,6 @@ Blocks are addressed by their tokens and never by a request, so they can be copi
 them, and a loaded block is an ordinary prefix cache hit. Their bytes pass through a staging file that both sides map.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

@@ -8,8 +8,6 @@ them runs without the drafters that need them. ``read`` and ``write`` run on the
 are bookkeeping.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

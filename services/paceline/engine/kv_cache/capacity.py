@@ -1,7 +1,5 @@
 """The limits on the size of a KV cache. ``plan`` divides it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 MAX_TOKENS = 65536  # every page is touched eventually, so without a cap a small model would fill the machine

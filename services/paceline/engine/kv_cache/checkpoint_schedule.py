@@ -6,8 +6,6 @@
 - At the latest full page. This one is temporary: the next replaces it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.engine.kv_cache.checkpoints import CheckpointPool

@@ -16,8 +16,6 @@ age nothing, and an abandoned checkpoint leaves once it has cost others as much 
 Steps allocate slots in the engine's thread, so all methods are thread-safe.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import Counter

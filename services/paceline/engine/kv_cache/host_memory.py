@@ -1,7 +1,5 @@
 """How much host memory this process can still use, within its cgroup's limits."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

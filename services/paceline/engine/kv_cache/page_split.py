@@ -1,7 +1,5 @@
 """Reads stored pages that hold all layers, for an engine that keeps its sliding-window layers apart."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

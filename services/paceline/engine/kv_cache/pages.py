@@ -14,8 +14,6 @@ Recurrent layers (``states``) and sliding-window layers (``windows``) keep nothi
 prefix counts only up to a checkpoint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol

@@ -3,8 +3,6 @@
 An engine plans with the shapes of its loaded layers, and ``paceline serve`` with those that the model's files state.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from dataclasses import dataclass

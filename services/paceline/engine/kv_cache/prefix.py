@@ -8,8 +8,6 @@ The salt contains the numerics class and the authenticated tenant (never a name 
 cannot reveal how another tenant's prompts begin. A request's cache salt only narrows that scope.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence

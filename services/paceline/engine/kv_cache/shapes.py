@@ -1,7 +1,5 @@
 """The sizes of what a model's layers cache. It does not import torch, so that the CLI can plan with it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """KV page and block sizes. Has no dependencies, so that the CLI can import it."""
 
-from __future__ import annotations
-
 PAGE = 16  # tokens per page
 MAX_DRAFTS = 64  # of a round
 # Minimum KV bytes per block. Enough for efficient disk and network transfers, and no more, because the tokens after a

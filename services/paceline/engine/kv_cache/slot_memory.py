@@ -1,7 +1,5 @@
 """Large tensors whose rows are pages or states, and copies of a row's bytes."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

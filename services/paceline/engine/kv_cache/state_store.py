@@ -1,7 +1,5 @@
 """The tensors of the recurrent layers' states and logs. ``states`` assigns their slots."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -9,8 +9,6 @@ replaced, even if it failed halfway.
 On the way, a step copies the state to checkpoints, which let later requests reuse the KV pages before them.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Context features are stored by slot too, so they are shared and evicted together with their page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np

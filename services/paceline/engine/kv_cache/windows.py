@@ -7,8 +7,6 @@ A checkpoint copies nothing: it pins the pages of a window.
 A step must not run out of pages, so each session is promised a quota when it reserves its positions.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field

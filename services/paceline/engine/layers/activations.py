@@ -1,7 +1,5 @@
 """The gated activations of MLPs and experts."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import torch

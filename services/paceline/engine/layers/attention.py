@@ -1,7 +1,5 @@
 """Routes the attention calls of Hugging Face models to the current step's backend."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ In the K formats, a block of groups shares a float16 scale and offset, and each 
 In formats with a table, the integer selects a value from it. Types without a kernel of their own are recoded to those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Splits the bytes of GGUF blocks into integers, scales and multipliers, without changing any weight."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ and quantised like any other, and read only when a token is routed to it. Outsid
 transformers' own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import starmap, zip_longest
 from typing import Any

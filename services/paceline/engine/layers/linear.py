@@ -1,7 +1,5 @@
 """The base class of the backends' linear layers, and their substitution into a model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol

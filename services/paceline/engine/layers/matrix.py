@@ -3,8 +3,6 @@
 Loading therefore needs little more memory than the packed weights, and reads nothing if those are cached.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property

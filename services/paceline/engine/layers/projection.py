@@ -4,8 +4,6 @@ They are all that a hidden-state drafter reads from the target. Projecting on th
 position is stored and sent, instead of one per layer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

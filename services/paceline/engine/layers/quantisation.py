@@ -7,8 +7,6 @@ always has 8 bits, since no later layer averages out its error.
 The integers are the same on every machine, because only elementwise operations determine them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Literal
 

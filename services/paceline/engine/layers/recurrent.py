@@ -4,8 +4,6 @@ transformers also uses one formula for a single row and another for several. Her
 float32, so results do not depend on how the tokens are divided into steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 

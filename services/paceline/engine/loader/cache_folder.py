@@ -1,7 +1,5 @@
 """Paceline's cache folder. Its entries are built once, under a lock, and are moved into place atomically."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import glob

@@ -1,7 +1,5 @@
 """Checks a model folder without loading it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, weight_files

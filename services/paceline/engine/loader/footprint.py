@@ -1,7 +1,5 @@
 """Estimates a model's memory use from its files, without loading it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.engine.kv_cache.shapes import CacheShape

@@ -1,7 +1,5 @@
 """Model fingerprints. A quantisation scheme counts only by its ``str``, so that the CLI need not import torch."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Finds the model that a path on this machine stands for."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

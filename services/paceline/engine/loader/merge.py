@@ -3,8 +3,6 @@
 python -m paceline.engine.loader.merge BASE_FOLDER ADAPTER_FOLDER TARGET_FOLDER
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ A name is ``demo``, ``general``, a path, a model in Ollama's store or a ``HubId`
 suffix ``@layers=N`` keeps the first N layers.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

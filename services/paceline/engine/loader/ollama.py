@@ -4,8 +4,6 @@ A store has manifests/HOST/NAMESPACE/MODEL/TAG, a JSON file whose layers name fi
 Newer releases use manifests-v2 instead, where a tag can be a list with one manifest for each of Ollama's runners.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

@@ -1,7 +1,5 @@
 """The operator's replacements for a model's chat template and sampling defaults."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

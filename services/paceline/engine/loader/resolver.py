@@ -4,7 +4,6 @@
 """
 
 # ruff: noqa: PLC0414
-from __future__ import annotations
 
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Runs tools, and the engine modules that need torch or transformers, in processes of their own."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

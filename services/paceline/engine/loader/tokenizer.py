@@ -1,7 +1,5 @@
 """Collects a model's tokenizer files, which verifiers send to other services so that all tokenize alike."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

@@ -5,8 +5,6 @@ switches when a batch outgrows the first, and recomputes every cached key. An en
 batch, so it keeps one set: the short one, unless it is configured for a longer context.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

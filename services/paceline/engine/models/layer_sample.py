@@ -4,8 +4,6 @@ The other layers are still called, with stand-ins for their matrices, and their 
 almost nothing, and still shows their shapes, their options and how their parts are connected.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager

@@ -4,8 +4,6 @@ The modules have transformers' names and match its models bitwise, but implement
 Configurations with any unknown setting are left to transformers.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -4,8 +4,6 @@ Layers are numbered as in DeepSpec: -1 is the output of the embedding, and i tha
 hidden states are the decoder's output after its final norm, which is the input of the LM head.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any

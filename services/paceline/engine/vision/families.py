@@ -3,8 +3,6 @@
 Only ``build_tower`` and ``encode`` compute with torch, which must stay on the engine's thread.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The native engine's images, from their pixels to their embeddings. The tower is loaded when it is first needed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property

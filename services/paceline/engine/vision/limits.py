@@ -1,7 +1,5 @@
 """The options that keep a model's image processor within a number of tokens, on either engine."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

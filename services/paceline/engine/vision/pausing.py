@@ -3,8 +3,6 @@
 The pieces have fixed sizes, so the embeddings do not depend on what runs between them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ There an image's rows share one position on the first of three axes, and count i
 text after it goes on from the highest, so its rotary positions lag behind its positions in the KV cache.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

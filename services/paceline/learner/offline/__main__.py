@@ -1,7 +1,5 @@
 """``python -m paceline.learner.offline``, which ``paceline adapt`` runs."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Divides the answers between training and evaluation, and the time between generating and training."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

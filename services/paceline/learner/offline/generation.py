@@ -1,7 +1,5 @@
 """The first phase of ``paceline adapt``: stores the target's answers for as long as the budget allows."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Resolves and checks what ``paceline adapt`` is given, before any time is spent on generating."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """One run of ``paceline adapt``: generate answers, train, evaluate, and keep the result if it is better."""
 
-from __future__ import annotations
-
 import gc
 import shutil
 from collections import deque

@@ -1,7 +1,5 @@
 """The command line of ``paceline adapt``."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The verdict on an adapted draft, and its report."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass

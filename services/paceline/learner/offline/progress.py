@@ -1,7 +1,5 @@
 """The progress of ``paceline adapt``."""
 
-from __future__ import annotations
-
 from typing import Self
 
 from rich.progress import BarColumn, TaskProgressColumn, TextColumn

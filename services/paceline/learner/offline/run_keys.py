@@ -1,7 +1,5 @@
 """Identifies a run of ``paceline adapt``, so that only the same command resumes it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

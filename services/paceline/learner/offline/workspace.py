@@ -1,7 +1,5 @@
 """What ``paceline adapt`` stores for one target: its answers, which later runs reuse, and the run in progress."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import shutil
@@ -37,7 +35,7 @@ class Workspace:
         """Return the state of an unfinished run with one of the keys. Any other is discarded, but not its answers."""
         try:
             state = RunState.model_validate_json(self._state_file.read_bytes())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             state = None
         if state is not None and state.key in keys:
             return state

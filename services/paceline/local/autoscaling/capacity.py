@@ -3,8 +3,6 @@
 Memory, cores and GPUs are divided once, as if all those workers ran, since a running worker cannot give any back.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from paceline.drafters.selection import draft_weights

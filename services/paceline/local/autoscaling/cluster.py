@@ -1,7 +1,5 @@
 """A local cluster whose pools follow the load. Its router finds the workers through their heartbeats in Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

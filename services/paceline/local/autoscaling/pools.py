@@ -4,8 +4,6 @@ A name such as verifier-2 stands for a share of the machine in the cluster's pla
 exited, so a pool never exceeds the plan, even while some of its workers drain.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress

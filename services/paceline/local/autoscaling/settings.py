@@ -1,7 +1,5 @@
 """The autoscaler's settings for a local cluster. Its own defaults describe a large model on a GPU."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from paceline.local.spec import ClusterSpec, Configurations

@@ -1,7 +1,5 @@
 """Kinds of GPU: the peak figures of their data sheets, and how close vLLM's kernels come to them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

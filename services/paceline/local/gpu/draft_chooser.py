@@ -1,7 +1,5 @@
 """``--draft-model auto`` on vLLM: the model's own head, or else the fastest usable head or draft model, or neither."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

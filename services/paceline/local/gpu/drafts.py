@@ -1,7 +1,5 @@
 """Tells ``--draft-model auto`` which drafters are expected to pay beside a vLLM verifier, and which fit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property

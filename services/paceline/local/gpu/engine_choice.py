@@ -1,7 +1,5 @@
 """Resolves ``--engine auto``, and checks that vLLM can run if it was asked for."""
 
-from __future__ import annotations
-
 import os
 
 from paceline.engine.loader import resolver

@@ -1,7 +1,5 @@
 """Asks nvidia-smi for the GPUs. ``make gpu`` runs this before it installs anything, so it needs no packages."""
 
-from __future__ import annotations
-
 import csv
 import os
 import re

@@ -3,8 +3,6 @@
 The allowances follow from reading vLLM's source. None of them has been checked on a GPU.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The memory that a model takes on each GPU of a vLLM engine. It differs from the native engine's footprint."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

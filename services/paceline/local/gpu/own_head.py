@@ -1,7 +1,5 @@
 """Finds the speculation head that a checkpoint carries beside its target. Imports neither vLLM nor torch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

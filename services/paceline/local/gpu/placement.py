@@ -1,7 +1,5 @@
 """Assigns GPUs to workers. vLLM takes most of the memory of its GPUs, so two verifiers never share one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Turns the specification of a vLLM cluster into a placement and settings that fit its GPUs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

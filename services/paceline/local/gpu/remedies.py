@@ -1,7 +1,5 @@
 """Finds settings with which a refused cluster would fit. Each is put through the plan before it is suggested."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Estimates what a head or a draft model gains on GPUs, from their step times and an acceptance rate."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import NamedTuple

@@ -4,8 +4,6 @@ This is the one estimate behind ``serve``, ``advise --gpu`` and the simulated fl
 compares it with published timings of whole models. It leaves out sampling, and the arithmetic of attention.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.engine.loader.footprint import Footprint

@@ -1,7 +1,5 @@
 """``python -m paceline.local.pods``: the init container that completes a worker's configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Completes the settings of a native verifier or a draft worker on CPUs."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Fetches drafters so that the choice among them does not depend on which pod makes it, or when."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from paceline.engine.loader import resolver

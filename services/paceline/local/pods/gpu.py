@@ -1,7 +1,5 @@
 """Completes the settings of a vLLM verifier: its head, and what fits its GPUs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """What the chart tells a pod's `plan` container."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Sizes the pods for a model and a card, for ``paceline plan``. It runs neither, so all figures are estimates."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Writes sized pods as the Helm chart's values."""
 
-from __future__ import annotations
-
 import math
 import os
 import textwrap

@@ -1,7 +1,5 @@
 """OpenAI's custom tools, which take free text. The model sees each as a function with one string argument."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Decides whether a chat's prompt begins a new turn or continues its last message."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

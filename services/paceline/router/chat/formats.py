@@ -1,7 +1,5 @@
 """The tool-call and reasoning formats of the served models: detected, overridden by settings, or unknown."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -5,8 +5,6 @@ tool's result or an earlier message become a note. Rejecting them would end the 
 whole history with every request. Only the newest message is refused, so that its author knows.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Clients send back the assistant and tool messages that their SDK or framework bu
 In these, any field is ignored unless it is known to carry content or an instruction.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

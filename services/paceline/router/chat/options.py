@@ -1,7 +1,5 @@
 """Validates the options of a chat request that are neither messages nor tools."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, get_args

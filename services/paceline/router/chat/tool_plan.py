@@ -1,7 +1,5 @@
 """Chooses how a request's tools are presented, parsed and enforced."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Parses tool definitions and ``tool_choice``, in the form of OpenAI's chat completions."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Mapping

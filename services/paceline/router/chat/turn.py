@@ -1,7 +1,5 @@
 """Adapts one chat request to its model, and parses the output. Every frontend's chats go through it."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

@@ -1,7 +1,5 @@
 """Converts the chat messages, options and deltas of the gRPC API. Validation is that of chat completions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

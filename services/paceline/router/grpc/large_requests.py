@@ -1,7 +1,5 @@
 """Lets a request exceed the usual size by its images alone. Parsing that much of other fields could take gigabytes."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import grpc

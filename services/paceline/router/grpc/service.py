@@ -1,7 +1,5 @@
 """The gRPC frontend: serves GenerationService from a router backend."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import aclosing

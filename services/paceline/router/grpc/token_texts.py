@@ -1,7 +1,5 @@
 """Finds the text of each token. A verifier reports only the text of a whole round."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Converts between the public protobuf messages and ``types.requests``. Raises InvalidRequest naming the field."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from google.protobuf.message import Message

@@ -1,7 +1,5 @@
 """The routes of the HTTP frontend."""
 
-from __future__ import annotations
-
 import os
 import time
 import uuid
@@ -9,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from importlib import metadata
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.applications import Starlette
 from starlette.middleware.cors import CORSMiddleware
@@ -44,9 +42,8 @@ from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unauthenticated, Unsupported, quoted
 from paceline.types.requests import Model, Request
 
-T = TypeVar("T")
-TokenizerRoute = Callable[[TokenizerEndpoints, T], Awaitable[dict[str, Any]]]
-ReadBody = Callable[[HttpRequest, Caller], AbstractAsyncContextManager[T]]
+type TokenizerRoute[T] = Callable[[TokenizerEndpoints, T], Awaitable[dict[str, Any]]]
+type ReadBody[T] = Callable[[HttpRequest, Caller], AbstractAsyncContextManager[T]]
 
 _EXPOSED_HEADERS = (
     REQUEST_ID_HEADER,
@@ -206,7 +203,7 @@ class _Api:
     async def count_tokens(self, request: HttpRequest) -> ASGIApp:
         return await self._use_tokenizer(ANTHROPIC, request, self._read_messages, TokenizerEndpoints.count_tokens)
 
-    async def _use_tokenizer(
+    async def _use_tokenizer[T](
         self, api: Endpoint, request: HttpRequest, read: ReadBody[T], route: TokenizerRoute[T]
     ) -> ASGIApp:
         """Serve a route that counts as a request but is charged no tokens. Errors have the format of ``api``."""

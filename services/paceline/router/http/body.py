@@ -1,12 +1,10 @@
 """Reads JSON request bodies, plain or gzip-compressed, within size, memory and time limits."""
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.requests import Request as HttpRequest
 
@@ -18,8 +16,6 @@ from paceline.runtime.threads.shares import RETRY_AFTER_S, Shares
 from paceline.text.media import restore_media, separate_media
 from paceline.text.pool import TextPool
 from paceline.types.errors import DeadlineExceeded, Described, InvalidRequest, Overloaded
-
-T = TypeVar("T")
 
 MAX_BODY_BYTES = MAX_MESSAGE_BYTES
 MAX_BODY_BYTES_WITH_MEDIA = 32 << 20  # clients send every image of a conversation again with each request
@@ -44,7 +40,7 @@ class BodyReader:
         self._memory = Shares(max_buffered_bytes)
 
     @asynccontextmanager
-    async def read(
+    async def read[T](
         self,
         request: HttpRequest,
         tenant: str,
@@ -114,7 +110,7 @@ def _charged_bytes(size: int) -> int:
     return size if size > SMALL_BODY_BYTES else 0
 
 
-async def _chunks(request: HttpRequest, max_bytes: int) -> AsyncGenerator[bytes, None]:
+async def _chunks(request: HttpRequest, max_bytes: int) -> AsyncGenerator[bytes]:
     """Yield the decoded body. gzip can expand a thousandfold, so it is decompressed in bounded steps."""
     length = request.headers.get("content-length", "0")
     if length.isdecimal() and int(length) > max_bytes:

@@ -1,7 +1,5 @@
 """The assistant's message and its stream deltas, in the form of OpenAI's chat completions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reduces the tools of a chat completion, and its ``tool_choice``, to functions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

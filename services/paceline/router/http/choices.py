@@ -1,7 +1,5 @@
 """Fans an HTTP request out into one router request per choice, and merges their events."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncGenerator
@@ -36,7 +34,7 @@ def expand_choices(base: Request, parsed: ParsedRequest) -> list[Request]:
     return requests
 
 
-def generate_choices(backend: Backend, meter: Meter) -> AsyncGenerator[list[ChoiceEvent], None]:
+def generate_choices(backend: Backend, meter: Meter) -> AsyncGenerator[list[ChoiceEvent]]:
     """Yield the waiting events of all choices. An error in one, or closing this generator, cancels them all.
 
     Each choice's generator runs in a single task from start to close, because the deadlines and trace contexts inside
@@ -45,13 +43,13 @@ def generate_choices(backend: Backend, meter: Meter) -> AsyncGenerator[list[Choi
     return _single_choice(backend, meter) if len(meter.requests) == 1 else _merged_choices(backend, meter)
 
 
-async def _single_choice(backend: Backend, meter: Meter) -> AsyncGenerator[list[ChoiceEvent], None]:
+async def _single_choice(backend: Backend, meter: Meter) -> AsyncGenerator[list[ChoiceEvent]]:
     async with aclosing(backend.stream(meter.requests[0], meter)) as events:
         async for event in events:
             yield [(0, event)]
 
 
-async def _merged_choices(backend: Backend, meter: Meter) -> AsyncGenerator[list[ChoiceEvent], None]:
+async def _merged_choices(backend: Backend, meter: Meter) -> AsyncGenerator[list[ChoiceEvent]]:
     requests = meter.requests
     waiting: list[ChoiceEvent] = []  # at most one of each choice; later rounds gather in its own queue, unbilled
     errors: list[Exception] = []

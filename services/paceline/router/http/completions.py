@@ -1,7 +1,5 @@
 """Builds the responses of ``/v1/completions`` and ``/v1/chat/completions``, streamed or not."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,12 +1,10 @@
 """The generation endpoints. They differ only in how they read a body and present the output and errors."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from paceline.config.router import UnknownFields
 from paceline.router.headers import REQUEST_ID_HEADER
@@ -19,14 +17,13 @@ from paceline.router.http.unknown_fields import FieldFilter
 from paceline.runtime.http.errors import error_response
 from paceline.types.response_ids import CHAT_PREFIX, COMPLETION_PREFIX, MESSAGE_PREFIX
 
-T = TypeVar("T")
 MakeBuilder = Callable[[CompletionBuilder, ParsedRequest, Mapping[str, Any]], OutputBuilder]  # takes the body last
 
 
 class ReadBody(Protocol):
     """``BodyReader.read`` for one request."""
 
-    def __call__(self, parse: Callable[[dict[str, Any]], T], /) -> AbstractAsyncContextManager[T]: ...
+    def __call__[T](self, parse: Callable[[dict[str, Any]], T], /) -> AbstractAsyncContextManager[T]: ...
 
 
 class Output(NamedTuple):

@@ -1,7 +1,5 @@
 """Writes server-sent events to an ASGI connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from starlette.types import Send

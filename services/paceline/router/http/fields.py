@@ -5,8 +5,6 @@ would change the output, and otherwise gets a warning. Fields that never matter 
 the request models. ``docs/api.md`` lists every field, and a test checks it against this code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

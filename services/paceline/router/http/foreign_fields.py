@@ -3,8 +3,6 @@
 ``docs/api.md`` lists them, and a test checks it against this code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Turns an HTTP request to any generation endpoint into the router's requests and a response."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable
 from dataclasses import replace

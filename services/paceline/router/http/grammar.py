@@ -4,8 +4,6 @@ vLLM's older ``guided_*`` fields are equivalent to the keys of ``structured_outp
 verifier compiles the schema, regex or grammar, and reports if it is malformed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 

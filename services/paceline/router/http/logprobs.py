@@ -1,7 +1,5 @@
 """Formats log probabilities: OpenAI's two output formats and vLLM's prompt format. Unspecified details follow vLLM."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

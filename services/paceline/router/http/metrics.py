@@ -1,7 +1,5 @@
 """Per-response speculation statistics, in vLLM's format, which benchmarks read, and in Paceline's fuller one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field

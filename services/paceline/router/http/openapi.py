@@ -1,7 +1,5 @@
 """Generates ``/openapi.json`` from the request models, and ``/docs`` from that document."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import cache

@@ -1,17 +1,13 @@
 """The fields with which chat clients set the reasoning. Each provider has its own, and agents send any of them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from pydantic import Field
 
 from paceline.router.http.validation import StrictBody, validate
 from paceline.types.chat import ChatOptions, ReasoningEffort, ReasoningFormat
 from paceline.types.errors import InvalidRequest
-
-T = TypeVar("T")
 
 _FORMATS: Mapping[str | None, ReasoningFormat | None] = {
     None: None,
@@ -89,7 +85,7 @@ def _as_object(reasoning: object) -> _Reasoning:
     return validate(_Reasoning, reasoning, "reasoning.")
 
 
-def _agreed(values: Mapping[str, T]) -> T | None:
+def _agreed[T](values: Mapping[str, T]) -> T | None:
     """Return the value that all fields have, apart from those that are None."""
     given = [(field, value) for field, value in values.items() if value is not None]
     if not given:

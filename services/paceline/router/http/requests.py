@@ -4,8 +4,6 @@
 ``SamplingParams``, so that the HTTP and gRPC frontends share those checks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Runs a generation request and sends its response, as one JSON body or as server-sent events."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Serialises a stream's text events from a template, since they differ only in their text."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 from json.encoder import encode_basestring

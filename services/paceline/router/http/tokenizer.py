@@ -1,7 +1,5 @@
 """vLLM's ``/tokenize``, ``/detokenize`` and ``/tokenizer_info`` endpoints, which clients such as ``lm-eval`` use."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial

@@ -4,8 +4,6 @@ Agents offer hosted tools, such as a web search, whether or not the server has t
 request cannot be answered without one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Set
 from typing import Any, NoReturn
 

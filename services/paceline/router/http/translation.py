@@ -1,7 +1,5 @@
 """Support for APIs that are translated to chat completions, whose errors must still name the client's own fields."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ The vendors' agents add fields with most releases, so refusing them breaks clien
 vendors' objects pass through here: an unknown field in one of Paceline's own, such as ``speculation``, is an error.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Mapping, Set
 from typing import Any, get_args

@@ -1,9 +1,7 @@
 """Validators for the values in request bodies. Each raises an InvalidRequest that names the offending field."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
@@ -20,10 +18,7 @@ class StrictBody(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
 
-ModelT = TypeVar("ModelT", bound=BaseModel)
-
-
-def validate(model: type[ModelT], values: Mapping[str, Any], prefix: str = "") -> ModelT:
+def validate[ModelT: BaseModel](model: type[ModelT], values: Mapping[str, Any], prefix: str = "") -> ModelT:
     """Build ``model`` from ``values``. An error names the first invalid field, preceded by ``prefix``."""
     try:
         return model.model_validate(values)

@@ -1,7 +1,5 @@
 """Completes a request's warnings once its model is known, and reports them to the operator."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Prepares all images of one prompt for one model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

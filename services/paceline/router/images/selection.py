@@ -1,7 +1,5 @@
 """Decides which of a chat's images are replaced with notes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.router.chat.media import media_refusal

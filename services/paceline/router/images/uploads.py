@@ -1,7 +1,5 @@
 """Decodes images and sends them to verifiers. Pixels are large, so they are decoded again whenever one lacks them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import OrderedDict

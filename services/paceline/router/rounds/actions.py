@@ -1,7 +1,5 @@
 """The output of the rounds state machine: the I/O that its driver must perform."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

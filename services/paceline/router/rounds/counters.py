@@ -1,7 +1,5 @@
 """Router counters and status snapshots. Field names are JSON keys of ``/internal/status`` and must stay stable."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

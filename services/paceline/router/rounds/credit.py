@@ -7,8 +7,6 @@ Credit can be recalled at any time, so the router never infers from it what a ve
 the next round has begun.
 """
 
-from __future__ import annotations
-
 from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.workers.cohorts import Cohorts

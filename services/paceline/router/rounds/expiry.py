@@ -7,8 +7,6 @@ session first. A session that waits for its client, or for a verifier with capac
 Nothing here runs per token: a timer that finds later progress sets itself again.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from paceline.router.rounds.leasing import Leasing

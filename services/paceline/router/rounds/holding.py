@@ -3,8 +3,6 @@
 A held session is unknown to the other parts of the state machine and to the workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ A session has up to two leases. Without a verifier it is OPENING; without a draf
 Every open, on either side, takes the session's next epoch, which makes responses to earlier leases recognisable.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace

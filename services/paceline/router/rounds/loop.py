@@ -15,8 +15,6 @@ A round is draft → verify → commit for one session. Rounds of many sessions 
 Output changes only on a verdict with the current round's fence. Late, duplicate and unknown messages are just counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.router.rounds.credit import CreditGrants

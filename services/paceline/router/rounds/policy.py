@@ -1,7 +1,5 @@
 """Timeouts and defaults of the rounds state machine."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.speculation.controller import Mode

@@ -1,7 +1,5 @@
 """Counts rounds, and reports them to the observers that write spans, metrics and the audit log."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 

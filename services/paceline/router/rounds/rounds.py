@@ -7,8 +7,6 @@ The package never blocks, reads a clock or uses randomness, and an input takes t
 The drivers are ``router.driver`` (asyncio) and ``tests.sim`` (virtual time).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the parts of the rounds state machine share: sessions, workers, timers and pending actions."""
 
-from __future__ import annotations
-
 import heapq
 import logging
 from collections.abc import Callable

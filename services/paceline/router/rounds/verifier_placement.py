@@ -15,8 +15,6 @@ heartbeats list the sessions with a round on the verifier, so a round lost in tr
 reopened.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from functools import partial

@@ -1,7 +1,5 @@
 """Keeps the last valid routes in the state folder and in Redis, for a router that starts with an invalid file."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -99,7 +97,7 @@ async def _write(store: Store, saved: _SavedRoutes) -> None:
 def _parse(entry: bytes) -> _SavedRoutes | None:
     try:
         return _SavedRoutes.model_validate_json(entry)
-    except (ValueError, InvalidRequest):  # the latter is raised for the format of a later release
+    except ValueError, InvalidRequest:  # the latter is raised for the format of a later release
         return None
 
 

@@ -4,8 +4,6 @@ Its file is JSON with ``format_version``, ``classes``, a ``bias`` per class, and
 hash to one weight per class. It therefore holds no text of the training prompts.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import zlib

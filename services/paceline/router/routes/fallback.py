@@ -1,7 +1,5 @@
 """Tries a routed request's models in order until one produces a token."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
@@ -31,7 +29,7 @@ class Attempt:
     on_submitted: Callable[[], None] = lambda: None  # from then on, it waits only for the model
 
 
-Generate = Callable[[Attempt], AsyncGenerator[StreamEvent, None]]
+Generate = Callable[[Attempt], AsyncGenerator[StreamEvent]]
 
 
 class _FirstTokenTimeout(DeadlineExceeded):
@@ -62,7 +60,7 @@ async def generate_with_fallbacks(
     *,
     generate: Generate,
     is_up: Callable[[str], bool],
-) -> AsyncGenerator[StreamEvent, None]:
+) -> AsyncGenerator[StreamEvent]:
     """Yield the events of the first model that answers. If none does, raise the error of the first one.
 
     While a fallback remains, ``Started`` is held back until the first token, so a client only ever sees one model.
@@ -103,9 +101,7 @@ async def generate_with_fallbacks(
     raise first_error
 
 
-async def _until_first_token(
-    events: AsyncGenerator[StreamEvent, None], attempt: Attempt, route: Route
-) -> list[StreamEvent]:
+async def _until_first_token(events: AsyncGenerator[StreamEvent], attempt: Attempt, route: Route) -> list[StreamEvent]:
     held: list[StreamEvent] = []
     try:
         async with asyncio.timeout(None) as timer:

@@ -1,7 +1,5 @@
 """Loads a routes file together with its classifiers."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass

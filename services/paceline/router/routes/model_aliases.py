@@ -1,7 +1,5 @@
 """Further names of a served model. Unlike a route, an alias is replaced before anything else sees the request."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Schema of the routes file."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Self, get_args
 
 from pydantic import Field, model_validator

@@ -1,7 +1,5 @@
 """Chooses the models that may serve a routed request, in order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The model routes in force in a router: reloads their file, lists their aliases and runs their classifiers."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Trains the built-in classifier."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@
 bypass Serve's proxies, so Serve counts none, and ``policy`` scales on the load that the replicas report.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Builds a replica from its configuration, for both the router's private Ray and an existing cluster."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import uuid

@@ -5,8 +5,6 @@ The modules of optional features are slow to import, and Ray starts only after t
 
 # ruff: noqa: PLC0415
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 

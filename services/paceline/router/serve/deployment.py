@@ -5,8 +5,6 @@ directly on the configured host and port, at plain grpc.aio cost and with real s
 Import this module only inside a ``RayEnvironment``, because Ray reads environment variables on import.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

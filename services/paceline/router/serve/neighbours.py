@@ -1,7 +1,5 @@
 """Asks the trace collector and the autoscaler how they are, for ``paceline status``, which may not reach them."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import asdict
 from typing import Any
@@ -47,8 +45,8 @@ async def _ask(url: httpx.URL, token: str) -> dict[str, Any]:
             return dict((await client.get(url, headers=headers)).raise_for_status().json())
     except httpx.HTTPStatusError as error:
         problem = f"HTTP status {error.response.status_code}"
-    except (httpx.HTTPError, TimeoutError):
+    except httpx.HTTPError, TimeoutError:
         problem = "no answer"
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         problem = "the server is not an autoscaler"
     return {"problem": f"{url}: {problem}"}

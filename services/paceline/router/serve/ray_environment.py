@@ -1,7 +1,5 @@
 """The temporary folder, environment variables and clean-up process of the router's private Ray instance."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import subprocess

@@ -7,8 +7,6 @@ imported Ray. The router uses neither, so they are replaced by idle processes.
 Import this module only inside a ``RayEnvironment``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import signal

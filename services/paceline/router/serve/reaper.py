@@ -5,8 +5,6 @@ folder. This script kills them and removes the folder when its standard input en
 pipe or dies. ``RayEnvironment`` runs it with the folder as its argument. It may import only the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """One router process: the router and its two frontends on one event loop. Independent of Ray."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """What a router's host process knows about its replicas. It imports none of their code, and so starts sooner."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 ABORT_GRACE_S = 2.0  # time to send errors to the requests that are aborted at the end of a drain

@@ -1,7 +1,5 @@
 """Lets requests await a concurrency slot from the fair queue."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

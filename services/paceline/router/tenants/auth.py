@@ -16,8 +16,6 @@ Admins can see the statistics of all tenants at ``/internal/status``. The defaul
 all keys of a tenant must agree on its other limits and its models. The file is reloaded when it changes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import logging

@@ -3,8 +3,6 @@
 SQLite's write-ahead log does not work over a network, so there each host has a file. Every new pod is a new host.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The settings of one API key. Errors quote only known field names, since any other text may be a misplaced key."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Mapping
 

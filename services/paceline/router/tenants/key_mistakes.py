@@ -1,7 +1,5 @@
 """Recognises entries of a keys file that are well-formed, but would make a guessable string an API key."""
 
-from __future__ import annotations
-
 import re
 
 # ${NAME…}, $NAME, $(NAME), %NAME%, {{name}} and <name>

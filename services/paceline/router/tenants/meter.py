@@ -4,8 +4,6 @@ Only tokens that are handed to the frontend count. A prompt is billed with the f
 request that fails before that is free. The rate limit protects the workers, and counts a prompt once they accept it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Connects a router's open meters to its slots, budgets and receipts: reserves on admission and settles at the end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Sequence

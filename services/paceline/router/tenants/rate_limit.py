@@ -5,8 +5,6 @@ tokenised and its output when it ends, and a debt must be waited off. Each route
 unless it has a ``RateStore`` that responds.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

@@ -3,15 +3,13 @@
 If no store has its receipt, a resume is charged as a new request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from paceline.audit.resumes import RESUME_WINDOW_S
 from paceline.redis_client.client import RedisClient
@@ -21,7 +19,6 @@ from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _CLAIM_RETENTION_S = 86_400  # a stream that was resumed elsewhere may go on renewing its receipt
 _SCHEMA = """
@@ -121,7 +118,7 @@ class SqliteReceipts:
     async def close(self) -> None:
         await self._file.close()
 
-    async def _run(self, work: Callable[[sqlite3.Connection], T]) -> T | None:
+    async def _run[T](self, work: Callable[[sqlite3.Connection], T]) -> T | None:
         try:
             return await self._file.run(work)
         except FILE_ERRORS as error:

@@ -10,8 +10,6 @@ before its first token, so a stream that has none yet gets a receipt on which no
 With latency targets, a receipt proves to the queue that the response has begun.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import secrets
@@ -61,7 +59,7 @@ class _Stored:
             return cls(
                 bytes.fromhex(stream_id).hex(), bytes.fromhex(salt).hex(), ResumeHistory(*map(int, counts)), tags
             )
-        except (ValueError, TypeError, OverflowError):  # not written by a router
+        except ValueError, TypeError, OverflowError:  # not written by a router
             return None
 
 

@@ -5,8 +5,6 @@ A router publishes a reservation before it reads those of the others, so two can
 it holds is the difference of two counters that only grow, and lapses when its heartbeat stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

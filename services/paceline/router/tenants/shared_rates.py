@@ -4,8 +4,6 @@ A bucket is stored as the time at which it is full again, as in the generic cell
 time to the present and adds its cost. Both steps are atomic and routers may interleave them, so no script is needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """An SQLite file that the routers of one machine share, and that the first of them to find it corrupt replaces."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import math
@@ -11,7 +9,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from paceline.router.tenants.host_files import CORRUPT_MARK, PART_SUFFIXES, delete_abandoned
 from paceline.runtime.reloader import file_signature
@@ -19,7 +16,6 @@ from paceline.runtime.threads.bounded_thread import BoundedThread
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 FILE_ERRORS = (OSError, ValueError, sqlite3.Error)
 _LOCK_RETRY_S = 0.01
@@ -64,7 +60,7 @@ class SqliteFile:
         self._signature: tuple[int, ...] = ()  # of the file when it was opened; starts with its inode
         self._just_replaced = False  # if a new file fails too, replacing it again would only fill the disk
 
-    async def run(self, work: Callable[[sqlite3.Connection], T]) -> T | None:
+    async def run[T](self, work: Callable[[sqlite3.Connection], T]) -> T | None:
         """Run ``work`` in a transaction, or return None after ``close``. Raises one of FILE_ERRORS.
 
         If the file is corrupt, which ``work`` can report with ValueError, it runs again on a new one.
@@ -80,7 +76,7 @@ class SqliteFile:
                 await self._thread.run(self._disconnect, self._timeout_s)
         self._thread.close()
 
-    def _transact_or_replace(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    def _transact_or_replace[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         try:
             return self._transact(work)
         except (ValueError, sqlite3.Error) as error:
@@ -96,7 +92,7 @@ class SqliteFile:
         self._just_replaced = True
         return self._transact(work)
 
-    def _transact(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    def _transact[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         with self._connect() as database:
             result = work(database)
         self._just_replaced = False

@@ -1,7 +1,5 @@
 """Opens the stores of a router's budgets and rate limits, and reports what they cannot keep."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 from pathlib import Path

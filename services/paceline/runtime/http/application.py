@@ -1,7 +1,5 @@
 """Builds Starlette applications from handlers and converts their exceptions to error responses."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 from starlette.applications import Starlette

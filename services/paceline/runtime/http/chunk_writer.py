@@ -1,7 +1,5 @@
 """Writes a streamed body straight to its socket. The middleware and h11 take longer than building a chunk does."""
 
-from __future__ import annotations
-
 import asyncio
 
 from starlette.types import Scope

@@ -3,8 +3,6 @@
 Left to itself, httpx reads every proxy and certificate variable when a client is created, and fails if any is unusable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import threading
@@ -49,5 +47,5 @@ class _Transport(contextlib.ExitStack):
             return self._httpx.HTTPTransport(verify=tls or True, trust_env=False, proxy=proxy_url(variable))
         except ImportError as error:
             raise BrokenSetting(f"{variable} names a SOCKS proxy, which needs `pip install socksio`") from error
-        except (ValueError, self._httpx.InvalidURL):
+        except ValueError, self._httpx.InvalidURL:
             raise BrokenSetting(f"{variable}: the proxy's URL is invalid") from None  # the error may quote a password

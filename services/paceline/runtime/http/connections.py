@@ -6,8 +6,6 @@ closes the oldest of the peer with the most. A new client can therefore always c
 request before thousands of others connect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 from typing import Any

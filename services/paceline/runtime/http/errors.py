@@ -1,7 +1,5 @@
 """Errors as OpenAI's clients expect them: ``{"error": {"message", "type", "param", "code"}}``."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

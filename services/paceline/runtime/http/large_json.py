@@ -1,7 +1,5 @@
 """Serialises and sends large JSON in pieces. One call of ``json.dumps`` would hold the GIL until it is done."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 

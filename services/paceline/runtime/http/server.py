@@ -1,7 +1,5 @@
 """A uvicorn server that runs on the caller's event loop, limits connections and leaves signal handling alone."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
@@ -30,7 +28,7 @@ _ABSOLUTE = re.compile(rb"https?://([^/]*)(/.*)?", re.IGNORECASE)
 
 class _Server(uvicorn.Server):
     @contextlib.contextmanager
-    def capture_signals(self) -> Generator[None, None, None]:
+    def capture_signals(self) -> Generator[None]:
         yield  # signals belong to the process's owner
 
 

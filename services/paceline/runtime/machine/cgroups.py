@@ -1,7 +1,5 @@
 """Finds the control groups whose limits apply to this process."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How many compute threads this machine can run, and how many a model can use."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from pathlib import Path
 

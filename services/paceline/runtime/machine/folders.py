@@ -1,7 +1,5 @@
 """Temporary folders that must last as long as a service, although the system deletes old temporary files."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

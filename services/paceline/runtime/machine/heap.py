@@ -1,7 +1,5 @@
 """Tunes garbage collection for loading, and decides when freed heap memory returns to the system."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """Tells what kind of storage holds a folder, from Linux's mount table."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ the others. SO_REUSEPORT silently shares with any process of the same user, so r
 free.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import resource
 import socket

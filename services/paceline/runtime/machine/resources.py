@@ -1,7 +1,5 @@
 """Describes the processors that this process computes on."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

@@ -4,8 +4,6 @@ Earlier releases parsed these command lines with argparse. To keep them valid, a
 parses them: an option may be abbreviated to a unique prefix, and a ``ListOption`` takes several values.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import warnings

@@ -1,7 +1,5 @@
 """Argument parsing, logging and exit handling shared by the services' ``python -m`` entry points."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

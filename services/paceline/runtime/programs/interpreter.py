@@ -4,8 +4,6 @@
 Children keep that directory, for relative paths, and PYTHONPATH, with which users add modules on purpose.
 """
 
-from __future__ import annotations
-
 import sys
 
 

@@ -1,7 +1,5 @@
 """Keeps a stale SSLKEYLOGFILE, which is only a debugging aid, from stopping a command."""
 
-from __future__ import annotations
-
 import os
 import sys
 

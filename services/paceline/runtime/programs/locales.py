@@ -1,7 +1,5 @@
 """Lets a program run in a locale whose encoding lacks some of the characters that it prints."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

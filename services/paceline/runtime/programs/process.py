@@ -1,7 +1,5 @@
 """The protocol between a worker and its parent: address, ready and warning lines, signals, and exit with the parent."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os
@@ -76,7 +74,7 @@ def parse_ready(line: str) -> ReadyLine | None:
     try:
         fields = json.loads(line.removeprefix(READY_PREFIX))
         return ReadyLine(**fields | {"pids": tuple(fields.get("pids", ()))})
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return None
 
 

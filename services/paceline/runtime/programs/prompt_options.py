@@ -1,19 +1,15 @@
 """The options of every command that reads prompts."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from paceline.files.prompts import FORMATS, PromptFormat
 
-T = TypeVar("T")
 
-
-def prompt_format_options(command: Callable[..., T]) -> Callable[..., T]:
+def prompt_format_options[T](command: Callable[..., T]) -> Callable[..., T]:
     """Add the options, which the command receives as ``prompt_format: PromptFormat``."""
 
     @click.option(

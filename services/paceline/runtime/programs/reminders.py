@@ -1,7 +1,5 @@
 """Keeps a long start from falling silent."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 python -m paceline.runtime.programs.short_lived MODULE ARGUMENTS...
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import runpy

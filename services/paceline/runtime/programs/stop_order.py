@@ -4,8 +4,6 @@ A supervisor's children have a pipe as standard input. The supervisor writes ``H
 stop, and closes it after sending its own signal to that child.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

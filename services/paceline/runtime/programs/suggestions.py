@@ -1,7 +1,5 @@
 """Adds the nearest match to click's errors for an unknown command or option."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

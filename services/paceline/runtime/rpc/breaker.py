@@ -6,8 +6,6 @@ closed ── requests time out, or connection lost ───▶ open ── pau
                                                         └──────── missed ────────┘
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 MAX_DOUBLINGS = 16

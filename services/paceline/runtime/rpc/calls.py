@@ -1,13 +1,11 @@
 """gRPC call handling: authentication, concurrency limits, request decoding and error reporting."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import grpc
 from grpc_health.v1 import health
@@ -65,8 +63,8 @@ class _LenientChannel:
 
 
 Context = grpc.aio.ServicerContext[Any, Any]
-Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
-Continuation: TypeAlias = "Callable[[grpc.HandlerCallDetails], Awaitable[Handler | None]]"
+type Handler = grpc.RpcMethodHandler[Any, Any]
+type Continuation = Callable[[grpc.HandlerCallDetails], Awaitable[Handler | None]]
 Slot = Callable[[Context], AbstractAsyncContextManager[None]]
 Metadata = Iterable[tuple[str, str | bytes]]
 

@@ -4,8 +4,6 @@ The files are checked on every new connection, which costs three ``stat`` calls 
 their certificate. Inconsistent files, as seen in the middle of a renewal, are ignored.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import ssl

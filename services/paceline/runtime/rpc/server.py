@@ -1,7 +1,5 @@
 """The grpc.aio server of every worker, with limits, health checks, reflection, typed errors and graceful shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable, Sequence

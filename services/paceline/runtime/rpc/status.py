@@ -1,7 +1,5 @@
 """Maps Paceline errors to and from gRPC and HTTP statuses. Any other exception is a bug and maps to INTERNAL."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ caller checks that the worker has the expected role, and the worker authorises m
 roles, and without TLS it is sent in plain text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import os

@@ -4,8 +4,6 @@ grpcio 1.85 decodes the name in its accept loop, so one packet with a non-UTF-8 
 methods are registered with gRPC, so every unregistered call can be rejected.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

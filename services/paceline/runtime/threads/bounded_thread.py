@@ -1,14 +1,9 @@
 """Runs calls that may hang off the event loop, with bounds on their wait and on their backlog."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class BoundedThread:
@@ -18,7 +13,7 @@ class BoundedThread:
         self._executor = ThreadPoolExecutor(1, name)
         self._backlog = threading.BoundedSemaphore(max_pending)
 
-    async def run(self, function: Callable[[], T], timeout_s: float) -> T:
+    async def run[T](self, function: Callable[[], T], timeout_s: float) -> T:
         """Run ``function`` in the thread, unless its caller times out or is cancelled before it starts.
 
         Raises TimeoutError after ``timeout_s``, or at once if too many calls are queued.

@@ -9,8 +9,6 @@ Spin time matters when processes share CPUs: libgomp spins for milliseconds by d
 has no CPU. See ``limit_openmp_spinning``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
@@ -20,12 +18,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.runtime.threads.failure_isolation import panics_as_errors
 from paceline.types.errors import Unavailable
-
-T = TypeVar("T")
 
 # Barrier waits are short when every thread has a CPU, so a low count costs nothing. With two engines on two CPUs,
 # a step measured the expected 2x of its solo time, against 7x with libgomp's default.
@@ -47,11 +43,11 @@ class ComputeThread:
         self._queued: deque[Callable[[], None]] = deque()
         self._is_closed = False
 
-    async def run(self, work: Callable[[], T], *, limit_s: float | None = None) -> T:
+    async def run[T](self, work: Callable[[], T], *, limit_s: float | None = None) -> T:
         """Run ``work`` and return its result. See ``start``."""
         return await self.start(work, limit_s=limit_s)
 
-    def start(self, work: Callable[[], T], *, limit_s: float | None = None) -> asyncio.Future[T]:
+    def start[T](self, work: Callable[[], T], *, limit_s: float | None = None) -> asyncio.Future[T]:
         """Queue ``work`` and return a future for its result. Raises Unavailable after ``close``.
 
         The future fails with TimeoutError after ``limit_s``. Neither a timeout nor cancellation interrupts the work.
@@ -60,7 +56,7 @@ class ComputeThread:
         future = self.submit(work, asyncio.get_running_loop())
         return future if limit_s is None else with_time_limit(future, limit_s)
 
-    def submit(self, work: Callable[[], T], loop: asyncio.AbstractEventLoop) -> asyncio.Future[T]:
+    def submit[T](self, work: Callable[[], T], loop: asyncio.AbstractEventLoop) -> asyncio.Future[T]:
         """Like ``start``, from any thread."""
         future: asyncio.Future[T] = loop.create_future()
 
@@ -101,7 +97,7 @@ class ComputeThread:
         job()
 
 
-def with_time_limit(future: asyncio.Future[T], limit_s: float) -> asyncio.Future[T]:
+def with_time_limit[T](future: asyncio.Future[T], limit_s: float) -> asyncio.Future[T]:
     timer = future.get_loop().call_later(limit_s, _settle, future, partial(_time_out, future, limit_s))
     future.add_done_callback(lambda _: timer.cancel())
     return future

@@ -1,12 +1,6 @@
 """Failure isolation: convert Rust panics to exceptions, and find the failing items of a batch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class _PanicsAsErrors:
@@ -41,7 +35,9 @@ def as_error(caught: BaseException) -> Exception:
         return error
 
 
-def isolate_failures(run: Callable[[Sequence[T]], R], items: Sequence[T]) -> list[tuple[Sequence[T], R | Exception]]:
+def isolate_failures[T, R](
+    run: Callable[[Sequence[T]], R], items: Sequence[T]
+) -> list[tuple[Sequence[T], R | Exception]]:
     """Run all items as one batch; if it raises, bisect until each failing item is alone.
 
     One failing item among n costs about 2 log n extra runs.

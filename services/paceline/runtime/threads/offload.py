@@ -4,18 +4,13 @@ The thread still needs the GIL, and one C call never gives it up. Work that has 
 The executor is global because the resource that it divides, the GIL, is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from paceline.runtime.threads.shares import FairExecutor
-
-T = TypeVar("T")
 
 MAX_JOBS = 4096  # a request has one at a time
 INLINE_BYTES = 16 << 10  # a message of this size is parsed in about a millisecond
@@ -34,7 +29,7 @@ class _FastSwitching:
         self._num_running = 0
         self._default_s = sys.getswitchinterval()
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         self._count(1)
         try:
             return work()
@@ -51,7 +46,7 @@ _executor = FairExecutor("request processing", max_jobs=MAX_JOBS)
 _switching = _FastSwitching()
 
 
-async def offload(tenant: str, work: Callable[[], T], *, num_bytes: int | None = None) -> T:
+async def offload[T](tenant: str, work: Callable[[], T], *, num_bytes: int | None = None) -> T:
     """Run ``work`` in the tenant's turn, or inline if it handles few ``num_bytes``. Raises Overloaded."""
     if num_bytes is not None and num_bytes <= INLINE_BYTES:
         return work()

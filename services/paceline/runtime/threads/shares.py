@@ -1,18 +1,14 @@
 """Divides a resource between tenants: ``Shares`` for an amount, such as memory, and ``FairExecutor`` for threads."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.runtime.threads.failure_isolation import panics_as_errors
 from paceline.types.errors import Overloaded, Unavailable
-
-T = TypeVar("T")
 
 RETRY_AFTER_S = 1.0
 
@@ -70,7 +66,7 @@ class FairExecutor:
         self._running: list[str] = []  # the tenant of each running job
         self._closed = False
 
-    def submit(self, tenant: str, work: Callable[[], T]) -> Future[T]:
+    def submit[T](self, tenant: str, work: Callable[[], T]) -> Future[T]:
         """Queue ``work``. Cancelling the future drops it unless it has started.
 
         Raises:
@@ -112,7 +108,7 @@ class FairExecutor:
                 self._running.append(tenant)
                 self._threads.submit(self._run, tenant, future, work)
 
-    def _run(self, tenant: str, future: Future[T], work: Callable[[], T]) -> None:
+    def _run[T](self, tenant: str, future: Future[T], work: Callable[[], T]) -> None:
         try:
             with panics_as_errors():
                 future.set_result(work())

@@ -10,8 +10,6 @@
 browser can reach. On other addresses, metrics require the cluster token or the metrics token.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

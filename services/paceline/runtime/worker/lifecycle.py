@@ -1,7 +1,5 @@
 """A worker process, from reserving its ports to draining on a signal."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 from collections.abc import Callable, Coroutine, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The base of the workers' gRPC services: sessions, round streams and draining."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """A worker's end of bidirectional calls, such as a router's round stream."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator

@@ -3,8 +3,6 @@
 A size is written with the resource version at which it was read, so no concurrent change is overwritten.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

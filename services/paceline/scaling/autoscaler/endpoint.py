@@ -1,7 +1,5 @@
 """The autoscaler's HTTP port, with /metrics, /status and /healthz."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -10,8 +10,6 @@ finished before another candidate can take over.
 Each renewal also stores the leader's state in an annotation, which needs no further permission and has only one writer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from datetime import UTC, datetime

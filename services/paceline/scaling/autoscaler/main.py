@@ -1,7 +1,5 @@
 """The autoscaler service, started by ``python -m paceline.autoscaler`` or ``paceline autoscale``."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

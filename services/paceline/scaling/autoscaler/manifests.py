@@ -1,7 +1,5 @@
 """KEDA and HPA manifests that apply the sizes published by an autoscaler in ``export`` mode."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

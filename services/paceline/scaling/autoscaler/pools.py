@@ -1,7 +1,5 @@
 """What the autoscaler needs from the platform that runs the workers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

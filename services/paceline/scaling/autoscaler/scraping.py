@@ -3,8 +3,6 @@
 Counters are tracked per process, so that a process that joins, leaves or restarts causes no jump in the totals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

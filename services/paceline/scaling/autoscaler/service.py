@@ -4,8 +4,6 @@ A pool that another controller has resized is left alone for ``OTHER_OWNER_HOLD_
 other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

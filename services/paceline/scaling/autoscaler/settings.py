@@ -1,7 +1,5 @@
 """The autoscaler's configuration."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

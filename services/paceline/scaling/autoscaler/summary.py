@@ -1,7 +1,5 @@
 """A decision in one short line, for ``paceline serve`` and ``paceline status``. Logs and events add its evidence."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from paceline.scaling.planning.planner import POOL_NAMES, Decision, Reason, count_workers

@@ -1,7 +1,5 @@
 """An upper bound on SLO attainment, which holds for any number of verifiers."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from paceline.scaling.capacity_simulator.prefixes import PrefixCaches

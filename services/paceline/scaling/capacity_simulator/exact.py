@@ -12,8 +12,6 @@ overtaking long ones, prefill pacing, and preemption.
 The sessions of a removed verifier move without recomputation, as they would with a shared cache tier.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

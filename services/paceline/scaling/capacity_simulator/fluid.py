@@ -8,8 +8,6 @@ Randomness is ignored. Throughput, utilisation and ITL barely depend on it. Tail
 is underestimated while the cluster keeps up with its load.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Plots of simulation results: cost and SLO attainment per variant, and a timeline of one variant."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

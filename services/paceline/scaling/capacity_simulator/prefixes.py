@@ -3,8 +3,6 @@
 The caches never evict, and loading from them takes no time.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Sequence
 from itertools import takewhile

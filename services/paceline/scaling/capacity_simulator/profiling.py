@@ -5,8 +5,6 @@ while other processes were starting. Everything else is fitted to completions wi
 concurrency levels. The cost of long contexts is not measured, nor is drafting that overlaps with verification.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

@@ -1,7 +1,5 @@
 """The simulated router, which has the real one's queue and placement."""
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Iterator

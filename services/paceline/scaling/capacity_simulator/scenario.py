@@ -1,7 +1,5 @@
 """The scenario schema, and the interface shared by the discrete-event and fluid simulators."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol

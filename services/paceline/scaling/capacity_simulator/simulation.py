@@ -1,7 +1,5 @@
 """Runs a scenario: replays its requests, starts and stops workers as a scaler decides, and accounts for their cost."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

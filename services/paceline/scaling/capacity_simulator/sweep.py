@@ -1,7 +1,5 @@
 """Parameter sweeps over a scenario, and Helm values for the chosen variant."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

@@ -1,7 +1,5 @@
 """Requests to simulate, read from a trace or generated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, compress

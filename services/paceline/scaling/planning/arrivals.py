@@ -7,8 +7,6 @@ Gradual changes, such as a daily cycle, cause no bursts and no reserve. Nor does
 outweighs it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import NamedTuple

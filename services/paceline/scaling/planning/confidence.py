@@ -1,7 +1,5 @@
 """Models draft lengths that follow confidence: what a batch commits if it verifies its likeliest draft tokens."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import numpy as np

@@ -20,8 +20,6 @@ that existed at the first observation always get the whole window, even if they 
 Unschedulable draft workers stay requested, but the plan assumes their absence and adds verifiers to compensate.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping

@@ -11,8 +11,6 @@ workers shorten c, while a larger K lowers r and lengthens T. The two pool sizes
 the policy searches for the cheapest pair that meets both latency targets.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Mapping

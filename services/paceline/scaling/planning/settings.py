@@ -1,7 +1,5 @@
 """The performance profile and the scaling goals, shared by the autoscaler and the simulator."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from itertools import accumulate
 from operator import mul

@@ -1,7 +1,5 @@
 """Cluster observations, their plausibility check, and the load forecast derived from them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace

@@ -1,7 +1,5 @@
 """Measures how long the workers of a pool take from being requested to being ready."""
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median
 

@@ -1,7 +1,5 @@
 """What the planner keeps over a restart, as JSON."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field, NonNegativeFloat, PositiveFloat

@@ -1,7 +1,5 @@
 """Renders a conversation with the least adaptation that brings all of its text into the prompt."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress

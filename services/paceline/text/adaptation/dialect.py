@@ -1,7 +1,5 @@
 """The form in which a template expects messages, calls and tools, whatever the order of turns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from itertools import product

@@ -4,8 +4,6 @@ Searching a prompt for the client's text is unreliable, since templates trim and
 probe is a conversation of the same shape, in which each piece of text is a unique marker.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

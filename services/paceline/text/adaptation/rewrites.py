@@ -3,8 +3,6 @@
 Each keeps all text and takes linear time. Text stays in its turn, so that a later request has the same prefix.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Decodes an image's file to what a viewer would show. It runs in a ``TextPool`` process, since decoders can crash."""
 
-from __future__ import annotations
-
 import binascii
 import io
 import math

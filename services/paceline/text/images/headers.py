@@ -1,7 +1,5 @@
 """Reads the size that an image's file declares, so that a huge one is refused before any decoder sees it."""
 
-from __future__ import annotations
-
 import binascii
 import struct
 from contextlib import suppress

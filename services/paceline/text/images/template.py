@@ -5,8 +5,6 @@ markers become image parts only for the template itself, and the placeholders th
 placeholder that is left in the prompt was therefore typed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

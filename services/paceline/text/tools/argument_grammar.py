@@ -3,8 +3,6 @@
 Members come in the schema's order. Any value that is written as JSON is left to llguidance's own schema compiler.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Recognises where one call ends and another begins, without consuming anything."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from paceline.text.tools.scanner import Parse, Scanner

@@ -7,8 +7,6 @@ A string may quote the start of another call, or its closing quote may be missin
 therefore withheld until it shows which is the case.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from enum import IntEnum

@@ -4,8 +4,6 @@ All of that text must be understood for the arguments to be valid JSON. Otherwis
 yet, and is passed on as the call's arguments if it has.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Collects what the tool-call parser finds, as deltas."""
 
-from __future__ import annotations
-
 from paceline.types.chat import ParsedArguments, ParsedCall, ParsedText, ToolDelta
 
 

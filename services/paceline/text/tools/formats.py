@@ -3,8 +3,6 @@
 ``syntax`` explains the notation.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace

@@ -4,8 +4,6 @@ Where text is allowed, it excludes whatever the format's parser would take for a
 schema.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from paceline.text.lark import ANYTHING, FIXED_SPACING, embed, escape, literal

@@ -4,8 +4,6 @@ This also repairs the mistakes in JSON that have only one reading: raw line brea
 keys, trailing commas, and Python's constants and tuples. Anything else, such as an unknown escape, raises Mismatch.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from dataclasses import dataclass, field

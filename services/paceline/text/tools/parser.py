@@ -7,8 +7,6 @@ The arguments of a complete call are the JSON object that the model meant. If th
 are passed on as written, which is not valid JSON, so that the client can report the error to the model.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any

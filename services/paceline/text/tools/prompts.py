@@ -1,7 +1,5 @@
 """Puts tools, calls and results in the form that a chat template expects, or in plain text if it renders none."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -71,7 +69,7 @@ def parse_arguments(call: Mapping[str, Any]) -> Any:
     try:
         value = json.loads(text)
         json.dumps(value, ensure_ascii=False).encode()  # an escape may hide a lone surrogate, which has no tokens
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     return value
 

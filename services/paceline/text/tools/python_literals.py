@@ -5,8 +5,6 @@ keys than strings, raises Mismatch, and so does any expression. Beyond Python, J
 strings are accepted, since chat templates write them.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import unicodedata

@@ -4,8 +4,6 @@ llguidance's lexer takes the longest match and never backtracks. Alternatives mu
 same places, and free text must share a lexeme with the delimiter that ends it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 

@@ -7,14 +7,11 @@ Input is pending from when it is consumed until something is emitted for it, and
 input. Its length is bounded, which keeps parsing linear.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache
-from typing import TypeVar
 
 from paceline.text.tools.deltas import Deltas
 from paceline.text.tools.syntax import is_gap, split_pattern
@@ -33,8 +30,7 @@ _SPACES = re.compile(f"[{SPACE}]*")
 _WORD = re.compile(r"[A-Za-z0-9_.-]*")
 _KEY = re.compile(r'[^<>"\n]*')
 
-T = TypeVar("T")
-Parse = Generator[None, None, T]
+type Parse[T] = Generator[None, None, T]
 
 
 class Mismatch(Exception):

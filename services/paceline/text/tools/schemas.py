@@ -5,8 +5,6 @@ schema with its request field and whether it is strict. If the grammar does not 
 schema by that field, and replaces any other with the closest approximation that compiles.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -100,7 +98,7 @@ def _replace_schemas(source: str, change: Callable[[ToolSchema], ToolSchema]) ->
             is_value = _VALUE_ANNOTATION in schema
             annotation = schema[_VALUE_ANNOTATION if is_value else _ANNOTATION]
             return change(ToolSchema(schema, str(annotation["field"]), annotation["strict"], is_value)).rule()
-        except (ValueError, LookupError, TypeError, RecursionError):  # a client's own grammar may imitate the form
+        except ValueError, LookupError, TypeError, RecursionError:  # a client's own grammar may imitate the form
             return match[0]
 
     return _ANNOTATED.sub(rewrite, source)

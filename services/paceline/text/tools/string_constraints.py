@@ -1,7 +1,5 @@
 """Translates a JSON schema's ``pattern`` and ``format`` into regexes that match a whole unescaped string."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -9,8 +9,6 @@ Delimiters are given as patterns: literal text with these additions.
 The parser also allows whitespace between any two patterns.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence
@@ -176,7 +174,7 @@ class Layout:
         try:
             if isinstance(arguments := json.loads(raw), dict):
                 return self.arguments.write(arguments).encode(errors="backslashreplace").decode()
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             pass
         return self.arguments.write({"arguments": raw})  # a history may hold a call that was cut short
 

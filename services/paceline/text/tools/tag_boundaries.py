@@ -1,7 +1,5 @@
 """Recognises the tags around arguments, and tells them from tags that a value only quotes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum, auto
 

@@ -5,8 +5,6 @@
 - Either may be text that the string quotes. That is so if a later closing tag would be left without an opening one.
 """
 
-from __future__ import annotations
-
 import re
 
 from paceline.text.tools.literals import escaped

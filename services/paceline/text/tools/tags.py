@@ -7,8 +7,6 @@ end of a string.
 Arguments that have several readings, or none, are passed on as written.
 """
 
-from __future__ import annotations
-
 import json
 
 from paceline.text.tools.literals import LiteralReader, escaped

@@ -1,7 +1,5 @@
 """The tools that one output may call."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

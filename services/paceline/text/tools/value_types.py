@@ -1,7 +1,5 @@
 """Reads which values a JSON schema allows. Schemas come from clients, so any part may be malformed or cyclic."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Generates the target's answers as a chat client would get them: with the model's own sampling and reasoning."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice

@@ -4,8 +4,6 @@ One forward pass gives the draft's prediction at every position. As in serving, 
 target sampled with, and a target token is accepted if all draft tokens that spell it are right.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Turns the target's answers into training examples in the draft model's tokens."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """A draft model with a trainable low-rank update (LoRA) of its decoder's matrices."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 torch's own computes in bfloat16, which is many times slower on processors that lack it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

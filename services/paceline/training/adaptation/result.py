@@ -1,7 +1,5 @@
 """Ends a training run: fits the temperature, and writes the adapter with its score and its training prompts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compares drafts on the same held-out conversations."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

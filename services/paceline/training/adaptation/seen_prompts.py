@@ -1,7 +1,5 @@
 """The digests of the prompts that an adapter was trained on, so that a later run does not score it on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The fine-tuning loop: one answer per step, with cross-entropy against the labels. A killed run resumes."""
 
-from __future__ import annotations
-
 import math
 import time
 import zlib

@@ -1,7 +1,5 @@
 """``python -m paceline.training.capture``, which ``paceline dataset capture`` runs."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Continuous batching of capture requests, without speculation."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The distinct conversations of a capture."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sqlite3

@@ -1,7 +1,5 @@
 """Steps through a conversation turn by turn, as a client of the server would."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 

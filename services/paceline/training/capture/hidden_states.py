@@ -1,7 +1,5 @@
 """Turns completions into samples, by prefilling each conversation and recording the target's hidden states."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

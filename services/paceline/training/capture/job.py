@@ -1,7 +1,5 @@
 """Runs the two phases of a capture."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The command line of ``paceline dataset capture``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any

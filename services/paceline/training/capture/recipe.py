@@ -1,7 +1,5 @@
 """The sampling parameters of a capture. A conversation's parameters depend only on the recipe and its own text."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 

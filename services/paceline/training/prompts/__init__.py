@@ -5,8 +5,6 @@ from an evaluation set. Each domain is a module whose ``conversations(rng)`` yie
 conversations, in an order that depends only on ``rng``.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import random

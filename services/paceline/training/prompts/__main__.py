@@ -1,7 +1,5 @@
 """``python -m paceline.training.prompts``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

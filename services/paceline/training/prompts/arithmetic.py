@@ -1,7 +1,5 @@
 """A small interpreter for the integer formulas in prompt templates. It never calls `eval`."""
 
-from __future__ import annotations
-
 import ast
 import operator
 from collections.abc import Callable, Mapping

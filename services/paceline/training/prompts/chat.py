@@ -1,7 +1,5 @@
 """Chat: model-written questions and tasks, most with a second turn, plus templates that vary the topic."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """Code: model-written programming tasks, questions, and requests about existing snippets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

@@ -1,7 +1,5 @@
 """Function completion from a signature and docstring: model-written problems, and generated pipeline problems."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

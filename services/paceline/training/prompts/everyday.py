@@ -1,7 +1,5 @@
 """The mix of prompts that a draft model is adapted on: what people ask a chat client, in several languages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

@@ -1,7 +1,5 @@
 """Math: model-written templates of word problems, short questions, proofs and explanations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from random import Random
 

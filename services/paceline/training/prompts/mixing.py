@@ -1,28 +1,23 @@
 """Seeded shuffling, weighted choice and interleaving."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def shuffled(rng: Random, items: Sequence[T]) -> list[T]:
+def shuffled[T](rng: Random, items: Sequence[T]) -> list[T]:
     return rng.sample(items, len(items))
 
 
-def weighted_choice(rng: Random, weighted: Sequence[tuple[float, T]]) -> T:
+def weighted_choice[T](rng: Random, weighted: Sequence[tuple[float, T]]) -> T:
     return rng.choices([item for _, item in weighted], [weight for weight, _ in weighted])[0]
 
 
-def repeatedly(make: Callable[[], T]) -> Iterator[T]:
+def repeatedly[T](make: Callable[[], T]) -> Iterator[T]:
     while True:
         yield make()
 
 
-def interleave(rng: Random, *weighted: tuple[float, Iterator[T]]) -> Iterator[T]:
+def interleave[T](rng: Random, *weighted: tuple[float, Iterator[T]]) -> Iterator[T]:
     """Take each item from a stream chosen by weight, until all streams are exhausted."""
     streams = list(weighted)
     while streams:

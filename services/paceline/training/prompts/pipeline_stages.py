@@ -1,7 +1,5 @@
 """The filter, map and reduce stages that ``pipelines`` combines. Each reducer is paired with its return type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

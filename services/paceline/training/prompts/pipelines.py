@@ -1,7 +1,5 @@
 """Generates filter-map-reduce problems. The stages themselves compute the examples, so these are always correct."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random

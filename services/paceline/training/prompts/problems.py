@@ -1,7 +1,5 @@
 """Renders a programming problem as a signature and docstring, in a variety of common styles."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from dataclasses import dataclass

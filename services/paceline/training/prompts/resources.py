@@ -1,7 +1,5 @@
 """Readers for the model-written files in ``data``. Names are given without the ``.txt`` suffix."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.resources import files
 

@@ -1,7 +1,5 @@
 """Structured tasks from model-written templates: extraction into JSON and tables, rewriting, and short writing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from random import Random
 

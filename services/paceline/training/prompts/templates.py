@@ -13,8 +13,6 @@ an entry of the word list `fruit`. A form may follow a dot (`{A.he}`, `{k.times}
 Entries may contain slots themselves. The result depends only on the template and the random generator.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

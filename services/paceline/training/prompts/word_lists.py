@@ -1,7 +1,5 @@
 """The values of template slots: word lists, people with their pronouns, and number formats."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Set
 from dataclasses import dataclass

@@ -4,12 +4,9 @@ The rounds of a batch mostly share their settings. Each run of such rounds is se
 columns for the others. An older peer gets runs of one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, chain, groupby, pairwise
 from operator import attrgetter
-from typing import TypeVar
 
 from paceline.types.draft_tree import Commits, Trees
 from paceline.types.messages import (
@@ -28,8 +25,6 @@ from paceline.types.wire.common import from_confidence, require
 from paceline.types.wire.draft import from_draft_result, from_draft_task, to_draft_result, to_draft_task
 from paceline.types.wire.verifier import from_verify_task, to_verify_task
 from paceline.v1 import common_pb2, draft_pb2, verifier_pb2
-
-_T = TypeVar("_T")
 
 
 def _shared_fields(record: type[DraftTask | VerifyTask], columns: Iterable[str]) -> list[str]:
@@ -181,7 +176,7 @@ def _result_settings(result: DraftResult) -> object:
     return result.fence.incarnation, result.timing, result.prefill_us, result.prefill_deferred
 
 
-def _runs(records: Sequence[_T], settings: Callable[[_T], object], *, as_columns: bool) -> list[list[_T]]:
+def _runs[T](records: Sequence[T], settings: Callable[[T], object], *, as_columns: bool) -> list[list[T]]:
     """For a record that must stand alone, ``settings`` returns a value that equals no other."""
     if not as_columns or len(records) <= 1:
         return [[record] for record in records]
@@ -235,6 +230,6 @@ def _read_traces(traceparents: Sequence[str], first: Trace) -> list[Trace]:
     return [Trace(traceparent, first.tracestate) if traceparent else NO_TRACE for traceparent in traceparents]
 
 
-def _split(field: str, values: Sequence[_T], counts: Sequence[int]) -> list[tuple[_T, ...]]:
+def _split[T](field: str, values: Sequence[T], counts: Sequence[int]) -> list[tuple[T, ...]]:
     require(sum(counts) == len(values), field, "as many as the counts add up to", len(values))
     return [tuple(values[start:end]) for start, end in pairwise(accumulate(counts, initial=0))]

@@ -1,7 +1,5 @@
 """Conversions of the messages that carry a whole step as columns: verdicts, commits and trees."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence, Sized
 from itertools import chain
 from operator import attrgetter, gt

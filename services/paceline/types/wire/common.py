@@ -1,11 +1,9 @@
 """Conversions of the messages that several services share (common.proto)."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -40,8 +38,6 @@ from paceline.types.params import (
 from paceline.types.vocabulary import VocabularyDigest
 from paceline.types.workers import ComputeResources
 from paceline.v1 import common_pb2
-
-EnumT = TypeVar("EnumT", bound=IntEnum)
 
 SUM_TOLERANCE = 1e-3
 
@@ -81,7 +77,7 @@ _MAX_VARIANT_TOKENS = (MAX_PREDICTION_VARIANTS - 1) * (1 + MAX_PREDICTION_TOKENS
 _OPEN_FIELDS = scalar_fields(common_pb2.SessionOpen, excluding="without_continuations")
 
 
-def enum_member(kind: type[EnumT], value: int, field: str) -> EnumT:
+def enum_member[EnumT: IntEnum](kind: type[EnumT], value: int, field: str) -> EnumT:
     """Convert a field's value to an enum member. Raises InvalidRequest."""
     try:
         return kind(value)

@@ -1,7 +1,5 @@
 """Conversions of the messages between routers and draft workers (draft.proto)."""
 
-from __future__ import annotations
-
 from paceline.types.messages import DraftResult, DraftTask, Proposal, Resync, VerifierLoad
 from paceline.types.wire.common import (
     check_protocol,

@@ -1,7 +1,5 @@
 """Conversions of the messages that stream context features from verifiers to draft workers."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 
 from paceline.types.features import FeatureChunk, FeatureWant, Feed

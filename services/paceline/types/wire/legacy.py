@@ -3,8 +3,6 @@
 An older router gets a full record for every verdict, so verifiers need no conversion for it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Conversions of the messages between routers and verifiers (verifier.proto)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import attrgetter
 

@@ -1,7 +1,5 @@
 """Moves a delegating verifier's context features and KV blocks as its steps are committed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from paceline.engine.round_engine import BatchResult, BatchUpdate

@@ -5,8 +5,6 @@ many positions as the engine's KV cache holds. If a page is not found, such as a
 session has no features and is served by a drafter that needs none.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A step may have been launched before its round's drafts were known, or may have 
 the target's own in any case, so a round's drafts are judged by comparing them. Any tokens left serve the next round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

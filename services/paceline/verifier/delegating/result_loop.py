@@ -1,7 +1,5 @@
 """The loop that commits the results of an engine in another process, and sends it updates as soon as they arise."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

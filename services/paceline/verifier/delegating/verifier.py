@@ -4,8 +4,6 @@ The engine does not wait for a commit. An output that finds no round, because cr
 for the session's next one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """KV cache admission and preemption. No I/O, clock or threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The keys under which the cache tiers store the native engine's blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from paceline.engine.kv_cache.blocks import KV, Block

@@ -4,8 +4,6 @@ A slot may be far larger than a block, so it is stored as a chain of pieces unde
 the last complete checkpoint within the pages that the engine has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

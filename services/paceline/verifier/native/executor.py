@@ -1,7 +1,5 @@
 """Runs a native verifier's steps on its engine, and moves their context features and KV blocks."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

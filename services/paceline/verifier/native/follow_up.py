@@ -5,8 +5,6 @@ follow-up step at once. Committing, detokenising and sending then overlap with i
 found too late for that, so the row of such a session is discarded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.engine.interface import Slice, StepPlan, StepResult

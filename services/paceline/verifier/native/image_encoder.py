@@ -1,7 +1,5 @@
 """Runs the vision tower for the sessions that wait for it, in the engine's thread and between that thread's steps."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -11,8 +11,6 @@ No error here fails a request or a step: blocks that do not arrive are computed.
 copies, which take the engine's thread about 1% of the time of computing a block.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

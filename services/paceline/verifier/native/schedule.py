@@ -13,8 +13,6 @@ token is a decode. Any other round is a prefill, including one that waits for KV
 Decodes that were not scheduled move ahead of those that were.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The loop that runs a native verifier's steps in the engine's thread."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -4,8 +4,6 @@ Rows with a grammar or log probabilities cost far more than the step curve says,
 Heavy tenants share it in queue order, which preserves the weights by which routers admitted them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from paceline.speculation.cost import CostCurve

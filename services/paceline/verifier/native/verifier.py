@@ -4,8 +4,6 @@
 Only ``plan`` admits and preempts; the pages of sessions outside the running step may be freed at any time.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial

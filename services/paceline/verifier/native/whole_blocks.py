@@ -3,8 +3,6 @@
 Such blocks come from releases up to 0.4.0, and from verifiers with ``trim_sliding_windows: false``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from functools import partial

@@ -1,7 +1,5 @@
 """Lets a draft model and its learned versions run in one process, where vLLM expects a single engine."""
 
-from __future__ import annotations
-
 import gc
 
 from vllm.compilation.wrapper import remove_bytecode_hooks

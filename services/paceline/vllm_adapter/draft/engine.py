@@ -1,7 +1,5 @@
 """A draft model's engine: vLLM's kernels and CUDA graphs, with Paceline's page table and sampler."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Starts vLLM for a draft model."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import ExitStack
 

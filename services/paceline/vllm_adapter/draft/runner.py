@@ -4,8 +4,6 @@ vLLM's scheduler cannot rewind or fork a request, which a draft model does in ev
 tells the runner each request's position, tokens and pages. Passes overlap as under vLLM's async scheduling.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The blocking interface through which vLLM's step uses the pool, which runs on an event loop in its own thread."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """Describes the method to vLLM and checks its settings. vLLM imports this in every process that uses the method."""
 
-from __future__ import annotations
-
 from vllm.config import SpeculativeConfig
 from vllm.v1.worker.gpu.spec_decode.speculator_config import SpeculatorConfig
 

@@ -1,7 +1,5 @@
 """Finds draft workers through DNS, where a headless Kubernetes service has one address per ready pod."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """The ``speculator_options`` of the method ``paceline``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

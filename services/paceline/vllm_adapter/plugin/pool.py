@@ -1,7 +1,5 @@
 """Places sessions on draft workers and runs each step's round across them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

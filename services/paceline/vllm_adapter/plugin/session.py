@@ -1,7 +1,5 @@
 """The host's copy of a request's tokens, and the messages that keep a draft worker's copy in step with it."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Sequence
 

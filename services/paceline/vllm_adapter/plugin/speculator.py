@@ -5,8 +5,6 @@ committed tokens from the model runner, so it also works with async scheduling, 
 yet. That read waits for the forward pass, so the next step's input preparation no longer overlaps with it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any

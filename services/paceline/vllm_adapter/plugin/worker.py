@@ -1,7 +1,5 @@
 """The plugin's view of one draft worker: its connection, its leases, its circuit breaker and the current round."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """Prefix-aware routing prefers a verifier with the cached prefix, unless it is much busier."""
 
-from __future__ import annotations
-
 from paceline.placement import affinity
 from paceline.placement.affinity import HASH_BLOCK_TOKENS, Affinity, prefix_hashes
 from paceline.placement.load import PREFILL_TOKENS_PER_SESSION

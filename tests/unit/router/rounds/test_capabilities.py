@@ -1,7 +1,5 @@
 """Placement and drafting where a model has verifiers with different engines."""
 
-from __future__ import annotations
-
 import pytest
 from paceline.speculation.request_pricing import DrafterStats, RequestPricing
 from paceline.speculation.step_costs import StepCosts

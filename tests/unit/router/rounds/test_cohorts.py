@@ -1,7 +1,5 @@
 """Batch dispatch times, with one cohort and with two."""
 
-from __future__ import annotations
-
 import pytest
 from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.cost import CostCurve

@@ -1,7 +1,5 @@
 """Rounds behaviour that scripts cannot express: arbitrary responses, internal errors and draft decisions."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """Load balancing across verifiers and draft workers."""
 
-from __future__ import annotations
-
 import pytest
 from paceline.placement.load import Prefill
 from paceline.router.rounds.workers.table import Workers, least_loaded

@@ -5,8 +5,6 @@ therefore buffered, and turned into keys and values once, when their token is kn
 first draft token. Later steps append draft rows, which are replaced when the target's features arrive.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Sequence

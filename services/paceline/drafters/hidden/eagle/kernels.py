@@ -1,7 +1,5 @@
 """Runs an EAGLE-3 drafter's linear layers on a backend's kernels. Its other operations stay in torch."""
 
-from __future__ import annotations
-
 from torch import nn
 
 from paceline.drafters.hidden.eagle.network import EagleDrafter

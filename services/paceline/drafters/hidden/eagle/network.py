@@ -8,8 +8,6 @@ With a single layer, a row's keys and values depend only on its own inputs. Cont
 need no attention or MLP.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

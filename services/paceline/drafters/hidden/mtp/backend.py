@@ -1,7 +1,5 @@
 """The serving backend of an MTP head. Its rows are paired with tokens as EAGLE-3's are."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Recognises a model folder with an MTP head, and reads the head's sizes. Does not import torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Row i takes the target's last hidden state at position i and token i + 1, and pr
 stands in for the target's at the next position. The layer runs on an engine, as a model whose embedding mixes both.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """An MTP head's context features: the target's last hidden states, after its final norm."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Enables the AMX kernels once they have passed their self-test, in a child process because a fault would be fatal."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os
@@ -45,7 +43,7 @@ def run_self_test(command: tuple[str, ...], timeout_s: float = _TIMEOUT_S) -> Re
     try:
         fields = json.loads(done.stdout)
         return Report(slow=fields["slow"], min_rows=tuple(fields["min_rows"]))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return Report(f"unreadable output {done.stdout[:80]!r}")
 
 

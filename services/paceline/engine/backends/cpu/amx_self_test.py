@@ -4,8 +4,6 @@
 Paceline, so that it starts quickly.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import itertools

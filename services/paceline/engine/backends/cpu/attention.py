@@ -1,7 +1,5 @@
 """Paged attention on the CPU kernels (kernels/attention.cpp), which read the KV pages in place."""
 
-from __future__ import annotations
-
 import ctypes
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The ``KernelBackend`` over the C++ kernels."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import asdict
 from functools import partial

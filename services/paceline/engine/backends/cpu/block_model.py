@@ -1,7 +1,5 @@
 """Block drafters on the CPU kernels, with all layers of a pass in one native call."""
 
-from __future__ import annotations
-
 import ctypes
 from array import array
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ Run as a module, it compiles this machine's best variant. It imports only the st
 can compile while pip installs the packages.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

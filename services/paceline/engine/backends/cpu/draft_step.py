@@ -4,8 +4,6 @@ A draft model's forward pass takes a few milliseconds, so building tensors and w
 would be a large part of it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import time
 from collections.abc import Callable, Sequence

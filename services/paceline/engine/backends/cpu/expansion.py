@@ -1,7 +1,5 @@
 """Expands stored weights to float32. For GGUF blocks, the kernels are many times faster at it than torch."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Mixtures of experts on the CPU kernels (kernels/experts.cpp)."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Sequence
 from typing import Any

@@ -4,13 +4,11 @@ A fused layer runs: norm, one matmul for q, k and v, RoPE and attention, output 
 up, activation(gate) · up, down matmul. ``layer_formula`` lists its options.
 """
 
-from __future__ import annotations
-
 import ctypes
 import weakref
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -35,8 +33,6 @@ from paceline.engine.layers.linear import Linear, MakeLinear, merge_linears
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.recurrent import RecurrentLayer
 from paceline.engine.models.taps import LayerStack
-
-T = TypeVar("T")
 
 
 class FusedLayer(nn.Module):
@@ -87,7 +83,7 @@ class FusedLayer(nn.Module):
         if parts.output_scale is not None:
             decoder.output_scale = float(parts.output_scale)
 
-    def _keep(self, owner: T) -> T:
+    def _keep[T](self, owner: T) -> T:
         self._referenced.append(owner)
         return owner
 

@@ -5,13 +5,11 @@ bitwise at positions across the whole context. Other layers stay as transformers
 may be small or appear only late in the context. The kernels are compared with one layer of each kind.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -36,8 +34,6 @@ from paceline.engine.models import llama
 from paceline.engine.models.layer_sample import only_layers, stand_ins
 from paceline.engine.models.taps import decoder_layers
 
-T = TypeVar("T")
-
 _MIN_SAME_ROUTING = 0.5  # of the traced rows
 
 
@@ -61,7 +57,7 @@ class NativeModel:
         data = self._rotary.frequencies.numpy().tobytes() + self._rotary.scalings.numpy().tobytes()
         return hashlib.sha256(data).hexdigest()[:16]
 
-    def hold_threads(self, work: Callable[[], T]) -> T:
+    def hold_threads[T](self, work: Callable[[], T]) -> T:
         return self._kernels.team.hold(work)
 
     def hidden_states(self, tokens: Tensor, positions: Tensor, images: ImageRows | None = None) -> Tensor:

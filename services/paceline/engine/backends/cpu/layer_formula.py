@@ -12,8 +12,6 @@ That is Llama's layer, with these options:
 - a norm of the values, shared keys and values, a per-layer embedding and a scale of the output (Gemma 4).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds the modules of a decoder layer that the fused layer can run. ``layer_formula`` lists its options."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

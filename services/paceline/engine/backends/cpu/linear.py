@@ -1,7 +1,5 @@
 """A linear layer on the CPU kernels. It is batch-invariant for any number of rows, so it needs no row tiles."""
 
-from __future__ import annotations
-
 import ctypes
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Finds torch's OpenMP runtime. The kernels share it, because a second thread pool would compete for the cores."""
 
-from __future__ import annotations
-
 import ctypes
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reorders weights into the layouts that the kernels read; see kernels/weights.h and kernels/block_formats.h."""
 
-from __future__ import annotations
-
 import mmap
 import weakref
 from dataclasses import dataclass

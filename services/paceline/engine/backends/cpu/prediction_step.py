@@ -1,7 +1,5 @@
 """The layer of an MTP head as one native call. An engine's general step would take half as long again."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Describes recurrent layers, and the states of a step, to the CPU kernels (kernels/recurrent.cpp)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Compares the matmul kernels with this processor's roofline, for ``paceline doctor``."""
 
-from __future__ import annotations
-
 import ctypes
 import math
 import time

@@ -1,7 +1,5 @@
 """The exponential race of ``sampling.sample`` on the CPU kernels, with top-k, top-p and min-p."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """An LM head for drafts, which scores only its likeliest tokens exactly; see kernels/shortlist.cpp."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Sequence
 

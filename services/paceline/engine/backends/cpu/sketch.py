@@ -4,8 +4,6 @@ Signs alone would rank poorly, because most of the weights' magnitude lies in a 
 states meet the smallest weights. The principal components are therefore kept apart, and the inputs scaled alike.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 

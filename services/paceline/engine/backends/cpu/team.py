@@ -1,17 +1,12 @@
 """Keeps the kernels' threads awake across several calls; see kernels/team.h."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 import torch
 
-T = TypeVar("T")
 
-
-class _Call(Generic[T]):
+class _Call[T]:
     """Carries a result or an exception across the native frames."""
 
     result: T
@@ -36,7 +31,7 @@ class ThreadTeam:
     def __init__(self, hold_team: Callable[..., None]) -> None:
         self._hold_team = hold_team
 
-    def hold(self, work: Callable[[], T]) -> T:
+    def hold[T](self, work: Callable[[], T]) -> T:
         """Run ``work`` in this thread while the others wait for its kernel calls. Calls may nest.
 
         Torch operations in ``work`` run on one thread, so they should be small.

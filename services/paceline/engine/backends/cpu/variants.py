@@ -7,8 +7,6 @@ register width. ``native`` variants use a processor's bfloat16 instructions, whi
 A variant that the installed wheel lacks is compiled on first use.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import platform

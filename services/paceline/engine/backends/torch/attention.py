@@ -14,8 +14,6 @@ adds exact zeros, either last or as whole subtrees, so it changes no rounding. S
 ``probe.check_invariance`` tests it at every load.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """The ``KernelBackend`` that uses only torch operations and fuses nothing."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

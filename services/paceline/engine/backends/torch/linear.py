@@ -4,8 +4,6 @@ Matmuls with different row counts may round a row differently. With one row coun
 and neighbours; this is checked at every load. On a CPU the weights are also packed for that row count, which is faster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -98,7 +96,7 @@ def packing_works(dtype: torch.dtype, row_tile: int) -> bool:
         packed = _pack(weight, row_tile)
         out = _packed_matmul(rows, packed, None)
         flipped = _packed_matmul(rows.flip(0), packed, None)
-    except (AttributeError, RuntimeError):  # the operators are missing or changed, or the CPU lacks the instructions
+    except AttributeError, RuntimeError:  # the operators are missing or changed, or the CPU lacks the instructions
         return False
     close = torch.allclose(out.float(), functional.linear(rows.float(), weight.float()), rtol=0.02, atol=0.3)
     return close and torch.equal(flipped.flip(0), out)

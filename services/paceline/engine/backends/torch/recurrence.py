@@ -1,7 +1,5 @@
 """Recurrent layers in torch, one row at a time, for backends that have no kernel for them."""
 
-from __future__ import annotations
-
 from torch import Tensor
 from torch.nn import functional
 

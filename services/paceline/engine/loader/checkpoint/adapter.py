@@ -4,8 +4,6 @@ An adapter is a folder with config.json and model.safetensors. For a matrix NAME
 NAME.up and NAME.down are the factors of its update. Any other tensor replaces the base model's of the same name.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Literal

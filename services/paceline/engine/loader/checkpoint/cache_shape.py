@@ -3,8 +3,6 @@
 A loaded engine finds the same by running the model (``probe``). This needs neither the weights nor transformers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the loader must know about model families beyond transformers' causal language models."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Loads a model folder with transformers."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Mapping

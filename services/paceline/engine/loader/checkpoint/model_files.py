@@ -3,8 +3,6 @@
 As in transformers, the weights are the single weight file or else the shards in the index. Other files are ignored.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -96,7 +94,7 @@ def stored_tensor_names(folder: Path) -> list[str]:
             with safe_open(folder / SAFETENSORS, "numpy") as file:
                 return list(file.keys())
         weight_map = read_json(folder / INDEX).get("weight_map")
-    except (OSError, SafetensorError, InvalidRequest):
+    except OSError, SafetensorError, InvalidRequest:
         return []
     return list(weight_map) if isinstance(weight_map, dict) else []
 

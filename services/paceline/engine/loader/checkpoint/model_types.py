@@ -1,7 +1,5 @@
 """What a model's ``model_type`` tells without transformers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

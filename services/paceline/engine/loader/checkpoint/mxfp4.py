@@ -3,8 +3,6 @@
 They appear as separate experts in GGUF's MXFP4 blocks, which hold the same values in another order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

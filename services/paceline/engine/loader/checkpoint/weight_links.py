@@ -5,8 +5,6 @@ in ``OWN_TENSORS``. The links are grouped into the files that a copy would have,
 fingerprint.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence

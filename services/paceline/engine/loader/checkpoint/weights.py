@@ -3,8 +3,6 @@
 Each tensor has its own mapping, which is released with its last reference.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import mmap

@@ -4,8 +4,6 @@ The values are those of the model cards or of the original generation_config.jso
 that can switch its reasoning off. Penalties are left out, because they differ within families.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reads the settings of a model's GGUF file that its converted folder lacks, whichever release made that."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Translates the PARAMETER lines of an Ollama model, which its manifest keeps in a layer of their own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

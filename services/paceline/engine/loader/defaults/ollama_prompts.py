@@ -1,7 +1,5 @@
 """Applies the SYSTEM and MESSAGE lines of an Ollama model, by extending its chat template."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the sources of a model's sampling defaults."""
 
-from __future__ import annotations
-
 from paceline.engine.loader.checkpoint.model_files import CONFIG, GENERATION, read_json
 from paceline.engine.loader.defaults import ollama_parameters
 from paceline.engine.loader.defaults.family_sampling import family_of

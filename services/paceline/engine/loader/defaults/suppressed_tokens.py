@@ -1,7 +1,5 @@
 """Reads which tokens a model must not generate."""
 
-from __future__ import annotations
-
 from paceline.engine.loader.checkpoint.model_files import CONFIG, GENERATION, read_json
 from paceline.engine.loader.defaults.gguf_metadata import small_metadata
 from paceline.engine.loader.gguf.vocabulary import SUPPRESS_TOKENS

@@ -1,7 +1,5 @@
 """Explains a missing chat template. Ollama renders chats in Go, so even its chat models may have none in Jinja."""
 
-from __future__ import annotations
-
 from paceline.engine.loader.defaults.gguf_metadata import small_metadata
 from paceline.engine.loader.gguf.origin import equivalent, is_from_ollama
 from paceline.engine.loader.resolver import LocalModel

@@ -1,7 +1,5 @@
 """Reads a chat template that the user provides."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

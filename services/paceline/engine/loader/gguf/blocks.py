@@ -4,13 +4,11 @@ Tensors get transformers' names and row order, and experts are listed one by one
 keeps its bytes; one in another quantised format is expanded to bfloat16. Links and copy have the same fingerprint.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 import gguf
 import numpy as np
@@ -36,8 +34,6 @@ from paceline.engine.loader.checkpoint.weights import empty_model
 from paceline.engine.loader.gguf import reader as reading
 from paceline.engine.loader.gguf.header import Header, TensorEntry
 from paceline.engine.loader.gguf.tensors import GgufTensors, head_shapes
-
-T = TypeVar("T")
 
 # Fingerprints depend on these three.
 _SHARD_NAME = "model-{:05}.safetensors"
@@ -163,7 +159,7 @@ def _append(file: BinaryIO, tensor: Tensor) -> Link:
     return link
 
 
-def _shards(tensors: Iterable[tuple[str, T]], size_of: Callable[[T], int]) -> Iterator[tuple[str, dict[str, T]]]:
+def _shards[T](tensors: Iterable[tuple[str, T]], size_of: Callable[[T], int]) -> Iterator[tuple[str, dict[str, T]]]:
     """Group named tensors, or their links, into named files."""
     shard: dict[str, T] = {}
     num_earlier = num_bytes = 0

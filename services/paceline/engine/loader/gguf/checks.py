@@ -1,7 +1,5 @@
 """Quick checks of GGUF models, which need neither their weights nor torch."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Recognises GGUF files, and finds the ones that make up a model in a folder or repository."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -3,8 +3,6 @@
 The gguf package takes many seconds over a real vocabulary, which is too long for a check at start-up.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 import struct

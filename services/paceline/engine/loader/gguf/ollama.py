@@ -5,8 +5,6 @@ what is known to be harmless is dropped, so the usual checks still refuse any ot
 for its own symptom, and leaves llama.cpp's files as they are.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Recognises the files of Ollama's own converter, and names llama.cpp's conversions of the same models."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """How byte-level vocabularies split text into words. A GGUF file stores only the name of its rule."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -5,8 +5,6 @@ loading report is checked. It also prefers neighbouring files, and a file of the
 it gets an absolute path in an otherwise empty folder.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterable, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ transformers reads the common settings and ignores the rest. Here an unknown set
 change every logit.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Collection, Mapping

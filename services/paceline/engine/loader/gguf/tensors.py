@@ -1,7 +1,5 @@
 """Finds a model's tensors in a GGUF file, and undoes what llama.cpp's converter did to them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace

@@ -3,8 +3,6 @@
 python -m paceline.engine.loader.gguf.tokenizer SOURCE.gguf TARGET_FOLDER
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

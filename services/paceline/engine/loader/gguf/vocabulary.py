@@ -1,7 +1,5 @@
 """Validates a GGUF file's vocabulary, and applies llama.cpp's rules for what the file leaves unsaid."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

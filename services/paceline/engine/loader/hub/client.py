@@ -1,7 +1,5 @@
 """Connects the Hugging Face hub's library, and turns its failures into errors with a cause and a remedy."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

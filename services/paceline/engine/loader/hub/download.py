@@ -4,8 +4,6 @@ The configuration and the tokenizer come first, so that a model can be refused b
 files come from one commit. If the hub does not deliver them, a complete copy in the Hugging Face cache is used.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import glob
@@ -298,7 +296,7 @@ def _cached_folder(repository: str, revision: str | None) -> Path | None:
     """Return a revision's folder in the Hugging Face cache, complete or not."""
     try:
         return Path(hf.snapshot_download(repository, revision=revision, allow_patterns=[], local_files_only=True))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Reads the headers of GGUF files on the Hugging Face hub, without downloading their weights."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from pathlib import Path

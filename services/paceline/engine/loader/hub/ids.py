@@ -1,7 +1,5 @@
 """Parses the names and URLs of models on the Hugging Face hub."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Keeps a wait for the Hugging Face hub from being silent. Its library draws progress bars only on a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

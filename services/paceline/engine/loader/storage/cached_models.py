@@ -1,7 +1,5 @@
 """Lists and removes what Paceline has stored for models. Nothing here touches a file outside the cache folder."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

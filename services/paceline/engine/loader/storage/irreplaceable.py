@@ -1,7 +1,5 @@
 """Finds what a model folder in the cache holds that Paceline could not make again."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

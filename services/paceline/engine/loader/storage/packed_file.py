@@ -3,8 +3,6 @@
 An entry is one file: the packed matrices, a JSON index, and a trailer with the index's length and checksum.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import struct

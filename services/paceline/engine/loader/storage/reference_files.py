@@ -1,7 +1,5 @@
 """Where the logits of ``reference`` are cached. This module needs no torch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from paceline.engine.loader import cache_folder

@@ -4,8 +4,6 @@ An entry is one ``packed_file``. It is renamed into place when complete, and lat
 damaged, or that other code wrote, is rebuilt. No failure here stops a model from loading.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

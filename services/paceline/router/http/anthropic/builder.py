@@ -1,7 +1,5 @@
 """Builds the messages, stream events and errors of Anthropic's Messages API."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -172,7 +170,7 @@ class MessageBuilder:
         try:
             arguments = parse_json(call.arguments.encode(), "arguments")
             dump(arguments)  # 1e999 parses, but cannot be sent
-        except (InvalidRequest, ValueError):  # ``input`` must be an object, so malformed arguments can only be text
+        except InvalidRequest, ValueError:  # ``input`` must be an object, so malformed arguments can only be text
             self._emit_text("text", f"{call.name}({call.arguments})")
             return
         self._close_block()

@@ -1,7 +1,5 @@
 """Parses the requests of ``/v1/messages`` and ``/v1/messages/count_tokens``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Signatures of thinking blocks. Clients send back only signed blocks, but nothing here is secret or authenticated."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 

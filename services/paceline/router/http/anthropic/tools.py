@@ -1,7 +1,5 @@
 """Converts the tools of the Messages API to those of chat completions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ The page displays model output, so its content security policy allows only its o
 router that served it. The files hold no secrets and need no API key; the page prompts for one if the API requires it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from importlib.resources import files
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """Builds Responses API objects and events from the chunks of a chat completion."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any
 

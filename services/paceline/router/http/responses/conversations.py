@@ -4,8 +4,6 @@ A response has two entries of JSON: its output items, and everything else with a
 that refers only to items thus never loads a whole conversation, and a chain of responses has no link that could expire.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The endpoint of the Responses API, which also recalls and stores conversations."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Converts the input items of the Responses API to chat messages."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

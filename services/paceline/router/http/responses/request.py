@@ -1,7 +1,5 @@
 """Parses Responses API requests, whose references to stored responses ``conversations`` has resolved."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Where responses are kept: in a router's memory, or in Redis. Each tenant has its own keys."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

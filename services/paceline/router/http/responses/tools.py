@@ -1,7 +1,5 @@
 """Converts the tools of the Responses API to those of chat completions, which have no namespaces."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

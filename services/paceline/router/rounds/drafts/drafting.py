@@ -8,8 +8,6 @@ circuit breaker is open, no round waits until a response is on time again. A slo
 one deadline in total.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from paceline.router.rounds.drafts.placement import DraftPlacement

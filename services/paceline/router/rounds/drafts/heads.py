@@ -7,8 +7,6 @@ none or `auto`         yes    as requested
 any other              no     as requested
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from paceline.router.rounds.sessions.session import SessionSpec

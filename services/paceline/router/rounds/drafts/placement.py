@@ -3,8 +3,6 @@
 Sessions leave a draining draft worker immediately, and a round that was waiting for its drafts proceeds without them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from paceline.router.rounds.drafts.heads import DraftSources, draft_sources

@@ -7,8 +7,6 @@ left to prefill, and the next round waits for the model.
 A request with a fixed K needs drafts from its first round on, so its prefill is never deferred.
 """
 
-from __future__ import annotations
-
 from paceline.router.rounds.drafts.usable_modes import mode_choice
 from paceline.router.rounds.sessions.lease import Lease
 from paceline.router.rounds.sessions.session import Session

@@ -1,7 +1,5 @@
 """Carries commits to the draft workers that draft ahead, and trees of drafts to the verifiers."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

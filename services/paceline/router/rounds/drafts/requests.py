@@ -1,7 +1,5 @@
 """A round's draft request: whether to make one, its limits and prices, and which part of the response is usable."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from paceline.router.rounds.drafts.prefill import verifier_load

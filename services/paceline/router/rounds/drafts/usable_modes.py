@@ -1,7 +1,5 @@
 """Which modes a session can use. The sessions of a verifier with the same drafter and modes choose together."""
 
-from __future__ import annotations
-
 from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.shared_state import RoundsState
 from paceline.speculation.controller import Mode

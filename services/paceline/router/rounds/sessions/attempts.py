@@ -1,7 +1,5 @@
 """A session's failed attempts to run on a worker, which decide where and when it is tried next."""
 
-from __future__ import annotations
-
 from paceline.types.errors import PacelineError
 from paceline.types.workers import Side
 

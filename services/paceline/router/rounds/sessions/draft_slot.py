@@ -1,7 +1,5 @@
 """The owner of a session's drafts in flight, from their request until they are verified or the text has passed them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple

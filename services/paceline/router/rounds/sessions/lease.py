@@ -1,7 +1,5 @@
 """A session's claim on one worker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.speculation.steering import UNLIMITED, DraftLimits

@@ -4,8 +4,6 @@ After a missed deadline, rounds still request drafts but do not wait until a rep
 slow for all requests is handled by its circuit breaker (``runtime.rpc.breaker``).
 """
 
-from __future__ import annotations
-
 import math
 
 from paceline.types.messages import Fence

@@ -1,7 +1,5 @@
 """What changes from one of a session's rounds to the next: their times, and the credit granted for them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.types.messages import Timing

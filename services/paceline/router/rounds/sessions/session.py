@@ -1,7 +1,5 @@
 """The router's state for one sequence: its specification, phase, leases and current round."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum

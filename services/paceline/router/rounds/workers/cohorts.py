@@ -16,8 +16,6 @@ the smaller cohort in its second round.
 A batch that waits for a draft model's prefill has later deadlines, and holds back new prefills (see ``draft_prefill``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

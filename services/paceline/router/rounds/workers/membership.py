@@ -10,8 +10,6 @@ reach. A registry update can therefore add a worker, but a connected worker is r
     absent           down         forget
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Speeds count all requests of the verifier, because all of them wait when some do
 which no mode shortens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from paceline.router.rounds.sessions.session import Session

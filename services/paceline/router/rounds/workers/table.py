@@ -1,11 +1,8 @@
 """The router's table of workers, and load balancing of sessions across those that are up and not draining."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Generic, TypeVar
 
 from paceline.placement.load import Prefill, VerifierLoad
 from paceline.router.rounds.workers.cohorts import DEADLINE_SLACK_S
@@ -22,11 +19,9 @@ from paceline.types.workers import AUTO, CacheTier, DrafterInfo, DraftInfo, Side
 MAX_DEPARTED_MODELS = 64
 NO_OPTIONS: Mapping[str, object] = {}
 
-InfoT = TypeVar("InfoT", VerifierInfo, DraftInfo)
-
 
 @dataclass(slots=True)
-class _KnownWorker(Generic[InfoT]):
+class _KnownWorker[InfoT: (VerifierInfo, DraftInfo)]:
     """The router's view of a worker. Times are seconds on the caller's clock."""
 
     address: str

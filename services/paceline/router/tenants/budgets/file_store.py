@@ -3,8 +3,6 @@
 The folder's other files are merged in: those of other hosts, and what can be read of corrupt ones that were set aside.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import shutil

@@ -4,8 +4,6 @@ A request reads the shared counters before it starts, and writes them before its
 available, a router counts alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

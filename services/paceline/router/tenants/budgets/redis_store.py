@@ -1,7 +1,5 @@
 """Usage counters in Redis: one sorted set per account, because ZADD GT is an atomic maximum."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

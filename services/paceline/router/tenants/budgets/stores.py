@@ -4,8 +4,6 @@ Each router process writes its own counters, which only grow. Merging by maximum
 order, and any router can restore what a store has lost.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol

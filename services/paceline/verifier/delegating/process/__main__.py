@@ -1,7 +1,5 @@
 """The engine's process. Its arguments are the verifier's process id and the file descriptors of its sockets."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

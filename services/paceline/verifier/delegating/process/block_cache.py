@@ -1,7 +1,5 @@
 """A ``BlockCache`` in the engine's process, as the verifier's cache tiers see it."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import deque
@@ -9,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import count
-from typing import Any, Literal, NamedTuple, Protocol, TypeVar
+from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 
@@ -17,7 +15,6 @@ from paceline.engine.kv_cache.block_cache import Block, BlockCache, BlockLayout,
 from paceline.types.images import ImageSpan
 from paceline.verifier.delegating.process.channel import Channel, Sockets
 
-T = TypeVar("T")
 Method = Literal["look_up", "checkpoints", "read", "begin_load", "write", "finish_load", "checkpoint_requests"]
 
 
@@ -137,7 +134,7 @@ class RemotePrefix:
 
 
 class BetweenSteps(Protocol):
-    def __call__(self, work: Callable[[], T]) -> T:
+    def __call__[T](self, work: Callable[[], T]) -> T:
         """Run a function in the engine's thread, and wait for its result."""
 
 

@@ -1,20 +1,16 @@
 """The socket pairs between a verifier and its engine. A frame is a length and then MessagePack."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import dataclass
 from functools import cache
 from struct import Struct
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
 from paceline.engine.interface import EngineInfo
 from paceline.engine.kv_cache.block_cache import BlockLayout
 from paceline.engine.round_engine import BatchResult
-
-T = TypeVar("T")
 
 HEADER = Struct("<Q")
 
@@ -67,7 +63,7 @@ def encode_frame(message: object) -> bytearray:
     return frame
 
 
-def decode(data: bytes | memoryview, kind: type[T]) -> T:
+def decode[T](data: bytes | memoryview, kind: type[T]) -> T:
     message: T = _decoder(kind).decode(data)  # type: ignore[arg-type]  # classes are hashable
     return message
 
@@ -89,7 +85,7 @@ class Channel:
     def send(self, message: object) -> None:
         self._socket.sendall(encode_frame(message))
 
-    def receive(self, kind: type[T]) -> T:
+    def receive[T](self, kind: type[T]) -> T:
         [size] = HEADER.unpack(self._read(HEADER.size))
         return decode(self._read(size), kind)
 

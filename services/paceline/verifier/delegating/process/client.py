@@ -1,7 +1,5 @@
 """Starts the engine's process, and is the verifier's end of the sockets to it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
@@ -52,7 +50,7 @@ class StepStream:
         try:
             [size] = HEADER.unpack(await self._reader.readexactly(HEADER.size))
             result, sent_at_s = decode(await self._reader.readexactly(size), SentResult)
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             raise EngineFailed("the engine's process has ended") from None
         if result.tree_lead_s:  # the result was late by this much, and a tree needs about as long to the engine
             result.tree_lead_s += 2 * (time.monotonic() - sent_at_s)

@@ -1,7 +1,5 @@
 """``EngineImages`` in the engine's process. The processed tensors stay there, so they never delay a step's update."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Sequence

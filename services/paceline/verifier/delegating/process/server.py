@@ -1,7 +1,5 @@
 """The engine's loop: apply the updates that have arrived, run a step and report it, without awaiting a commit."""
 
-from __future__ import annotations
-
 import select
 import socket
 import time
@@ -10,7 +8,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import BatchResult, BatchUpdate, RoundEngine
@@ -22,8 +19,6 @@ from paceline.verifier.delegating.process.channel import (
     SentResult,
     Sockets,
 )
-
-T = TypeVar("T")
 
 IDLE_REPORT_S = 0.5  # an idle engine reports this often, which shows that it is alive
 RETRY_S = 0.005  # while requests wait for KV space or for their grammars
@@ -93,14 +88,14 @@ class EngineServer:
             self._engine.update(self._steps.receive(BatchUpdate))
         return bool(readable)
 
-    def _between_steps(self, work: Callable[[], T]) -> T:
+    def _between_steps[T](self, work: Callable[[], T]) -> T:
         future: Future[T] = Future()
         self._jobs.append(partial(_run_job, work, future))
         self._job_bell.send(b"\0")
         return future.result()
 
 
-def _run_job(work: Callable[[], T], future: Future[T]) -> None:
+def _run_job[T](work: Callable[[], T], future: Future[T]) -> None:
     try:
         future.set_result(work())
     except Exception as error:  # noqa: BLE001  # passed to the waiting thread

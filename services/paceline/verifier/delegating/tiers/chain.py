@@ -1,7 +1,5 @@
 """The keys of a text's blocks. They use Paceline's hash: the engine's own may be seeded differently in each process."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Without a checkpoint the session computes its prompt. vLLM then keeps one where the loaded blocks end, for the next.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

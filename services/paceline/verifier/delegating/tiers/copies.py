@@ -1,12 +1,9 @@
 """Moves blocks between records and the engine, through the staging file. The engine's steps go on meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 
@@ -21,8 +18,6 @@ from paceline.verifier.executor import STEP_TIMEOUT_S
 
 LOAD_BYTES = STAGING_BYTES // 2  # in one batch
 MAX_READING_LOADS = 4  # each holds two batches in memory, and the pages that it will fill
-
-T = TypeVar("T")
 
 
 def batches(blocks: Sequence[KeyedBlock], max_bytes: int) -> Iterator[Sequence[KeyedBlock]]:
@@ -46,7 +41,7 @@ class Copies:
         self._tiers = tiers
         self._loading = asyncio.Semaphore(MAX_READING_LOADS)
 
-    def run(self, call: Callable[[], T]) -> asyncio.Future[T]:
+    def run[T](self, call: Callable[[], T]) -> asyncio.Future[T]:
         """Queue a blocking call to the engine."""
         return self._thread.start(call, limit_s=STEP_TIMEOUT_S)
 

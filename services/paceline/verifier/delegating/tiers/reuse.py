@@ -4,8 +4,6 @@ A GPU's cache is usually larger than the memory tier, so that tier cannot keep b
 for it would compute each turn of an agent twice, and storing everything would wear out a disk with one-off prompts.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from paceline.types.table_sizes import TRACKED_BLOCKS

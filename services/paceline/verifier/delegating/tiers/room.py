@@ -3,8 +3,6 @@
 The engine would hold them too, but only after their prefixes were loaded, and would evict those in the meantime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ A request is saved when its prefill ends and when it is closed. Only a policy th
 Saves lag behind the steps, and skip blocks that were evicted in the meantime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
