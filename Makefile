@@ -297,12 +297,11 @@ gpu-environment:
 	.venv-gpu/bin/python -m pip install --progress-bar off -q -e '.[all,vllm]' scipy
 	.venv-gpu/bin/vllm download-kernels || echo "warning: no prebuilt FlashInfer kernels; see the backends below"
 
-# These environments also see the packages of .venv, torch among them, but their own come first.
+# These environments also see the packages of .venv, torch's CUDA libraries among them, but their own come first.
 $(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt tests/vllm/standins/pyproject.toml
 	$(PYTHON) -m venv --clear $(@D)
 	$(@D)/bin/python -m pip install --progress-bar off -q --no-deps --no-compile \
 	  vllm==$* $(VLLM_PINS_$*) -r tests/vllm/requirements.txt -e . -e tests/vllm/standins
-	: > "$$($(@D)/bin/python $(SITE_PACKAGES))/torchvision/_meta_registrations.py"
 	$(BIN)/python $(SITE_PACKAGES) > "$$($(@D)/bin/python $(SITE_PACKAGES))/beside.pth"
 	touch $@
 
