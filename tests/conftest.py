@@ -3,12 +3,14 @@
 import gc
 import os
 import sys
+import threading
 import zlib
 from collections.abc import Generator
 from pathlib import Path
 
 import hypothesis
 import pytest
+import tqdm
 from hypothesis.internal.conjecture import providers
 from paceline.runtime.machine.heap import loading
 from paceline.runtime.threads.compute import limit_openmp_spinning
@@ -21,6 +23,7 @@ signals.restore_for_children()
 limit_openmp_spinning()  # before torch loads, as in the services: spinning threads starve working ones
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # NumPy's threads spin after every import
 os.environ.setdefault("PACELINE_QUICK_TIMING", "1")  # on a busy machine, each model load would time steps for 1.5 s
+tqdm.tqdm.set_lock(threading.RLock())  # the default lock starts a process, and some tests expect to have no children
 
 # Many containers disable the bytecode cache. Each of the hundreds of processes that tests start would compile Paceline.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

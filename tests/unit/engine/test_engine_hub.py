@@ -86,6 +86,11 @@ def test_only_metadata_and_indexed_weights_are_downloaded_and_only_once(hub, run
     assert len(hub.downloads) == len(wanted)
 
 
+def test_a_download_leaves_no_process_behind(hub, run):
+    hub.add("a/b", SINGLE)
+    assert run("a/b", "resolver.fetch(name); import psutil; print(psutil.Process().children())") == "[]"
+
+
 def test_revisions_are_fetched_and_then_work_offline(hub, run):
     repository = hub.add("a/b", SINGLE)
     sha = repository.commit(CONFIG | {"model.safetensors": b"second"}, "v2")

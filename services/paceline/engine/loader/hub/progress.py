@@ -1,5 +1,6 @@
 """Keeps a wait for the Hugging Face hub from being silent. Its library draws progress bars only on a terminal."""
 
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -42,6 +43,7 @@ class HubProgress(Reminders):
                     self._num_bytes += int(n or 0)
                     advance(self._num_bytes, was_drawn=bool(was_drawn))
 
+        CountingBar.set_lock(threading.RLock())  # the default lock starts a process that tracks its semaphore
         return CountingBar
 
     def _advance(self, num_bytes: int, *, was_drawn: bool) -> None:
