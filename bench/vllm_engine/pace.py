@@ -63,7 +63,8 @@ def save_model(folder: Path, files: Mapping[str, bytes] | None = None, **changes
         "num_hidden_layers": 1,
         "num_attention_heads": 2,
     }
-    transformers.LlamaForCausalLM(transformers.LlamaConfig(**shape | changes)).save_pretrained(folder)
+    shape |= changes
+    transformers.LlamaForCausalLM(transformers.LlamaConfig(**shape)).save_pretrained(folder)
     for name, content in (files or tokenizer_files(demo)).items():
         (folder / name).write_bytes(content)
 

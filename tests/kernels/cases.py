@@ -54,7 +54,8 @@ def noise(*shape: int, dtype: torch.dtype, seed: int, spread: float = 1.0) -> Te
     """Approximately normal values that do not depend on any library version: sums of four uniform variates."""
     source = random.Random(seed)
     numbers = [sum(source.getrandbits(20) for _ in range(4)) / 2**20 - 2 for _ in range(math.prod(shape))]
-    return (torch.tensor(numbers, dtype=torch.float64) * (spread * math.sqrt(3))).to(dtype).view(shape)
+    scaled = torch.tensor(numbers, dtype=torch.float64) * (spread * math.sqrt(3))
+    return scaled.float().to(dtype).view(shape)  # torch releases differ in how they round float64 to bfloat16
 
 
 def matmuls(dtype: torch.dtype) -> Case:

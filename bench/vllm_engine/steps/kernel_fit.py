@@ -68,7 +68,8 @@ def _fit_matmuls(table: Table, card: Card) -> tuple[float, float, float, float]:
     def errors(compute_share: float) -> Floats:
         parts = peak_read_s[uncached] / read_share, peak_compute_s[uncached] / compute_share
         estimates_s = shortest_s + np.array(list(map(matmul_seconds, *parts)))
-        return np.abs(estimates_s / seconds[uncached] - 1)
+        ratios: Floats = estimates_s / seconds[uncached]
+        return np.abs(ratios - 1)
 
     compute_share = float(min(_COMPUTE_SHARES, key=lambda share: errors(share).mean()))
     return shortest_s, read_share, compute_share, float(np.median(errors(compute_share)))

@@ -50,7 +50,8 @@ class FolderEntry:
         """Return None if the data is malformed or from a newer version."""
         try:
             fields: dict[str, Any] = json.loads(data)
-            return cls(**fields | {"shards": tuple(fields["shards"]), "until": float(fields["until"])})
+            fields |= {"shards": tuple(fields["shards"]), "until": float(fields["until"])}
+            return cls(**fields)
         except ValueError, TypeError, KeyError:
             return None
 

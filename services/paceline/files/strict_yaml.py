@@ -209,7 +209,7 @@ class _Builder:
     def _scalar(self, event: Any, text: str) -> Any:
         if len(text) > _MAX_NUMBER_CHARS:
             return text
-        tag = event.tag or _RESOLVER.resolve(yaml.ScalarNode, text, event.implicit)  # type: ignore[no-untyped-call]
+        tag = event.tag or _RESOLVER.resolve(yaml.ScalarNode, text, event.implicit)
         if tag == _TAG_PREFIX + "int" and _ZERO_PADDED.fullmatch(text):
             return int(text.replace("_", ""))
         if tag in _TYPED_TAGS and ":" not in text:

@@ -38,7 +38,9 @@ def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: Hidd
     summary = responses.summarise(selected)
     splits = {split: list(_sequences(chosen)) for split, chosen in selected.items()}
     require_memory(config, footprint(target, config.engine.dtype, config.engine.weights).weights, "load the target")
-    loaded = load_engine(EngineSpec(**config.engine.model_dump() | {"kv_tokens": rehearsal.KV_TOKENS}))
+    settings = config.engine.model_dump()
+    settings["kv_tokens"] = rehearsal.KV_TOKENS
+    loaded = load_engine(EngineSpec(**settings))
     num_tokens, num_trained = summary.num_tokens, summary.num_trained_tokens
     if config.checkpoint:
         run.report("generating general text")

@@ -57,7 +57,7 @@ class Address:
     ) -> None:
         self.sentinels = sentinels
         self.master_name = master_name
-        self._options = options | _FIXED_OPTIONS
+        self._options: dict[str, Any] = options | _FIXED_OPTIONS
         self._tls = tls
 
     @classmethod
@@ -108,7 +108,7 @@ class Address:
         the server closed while it was idle.
         """
         retry = Retry(NoBackoff(), 1, supported_errors=(redis.ConnectionError,))
-        limits = {"socket_timeout": None, "socket_connect_timeout": connect_timeout_s, "retry": retry}
+        limits: dict[str, Any] = {"socket_timeout": None, "socket_connect_timeout": connect_timeout_s, "retry": retry}
         return Redis.from_pool(ConnectionPool(self._connection_class(redis.asyncio), **self._options | limits))
 
     async def cluster_client(self, node_timeout_s: float) -> RedisCluster:

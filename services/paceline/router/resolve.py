@@ -5,6 +5,7 @@ import json
 import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import fields, replace
+from typing import Any
 
 from paceline.config.router import RouterConfig
 from paceline.router.chat.turn import ChatTurn
@@ -218,7 +219,7 @@ def _sampling(
     del given["bad_texts"]
     max_tokens = limit if requested.max_tokens is None else requested.max_tokens
     tenant_limit = request.quota.max_output_tokens or max_output
-    resolved = {
+    resolved: dict[str, Any] = {
         "bad_words": (*requested.bad_words, *dict.fromkeys(words)),
         "seed": _seed(requested.seed, request.resume, default_seed),
         "max_tokens": min(max_tokens, limit, max_output, tenant_limit),  # SamplingParams rejects values below 1

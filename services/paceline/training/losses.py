@@ -63,7 +63,7 @@ def fused_loss(
     """
     empty = features.new_zeros((0,))
     previous, w2 = markov or (empty, empty)
-    return LossOutput(*_FusedLoss.apply(features, previous, w2, head, (targets, weights)))  # type: ignore[no-untyped-call]
+    return LossOutput(*_FusedLoss.apply(features, previous, w2, head, (targets, weights)))
 
 
 def confidence_loss(logits: Tensor, overlap: Tensor, row_weights: Tensor) -> Tensor:

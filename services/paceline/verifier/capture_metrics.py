@@ -16,8 +16,10 @@ def register_capture_metrics(capture: Capture, meter: Meter) -> None:
 
     def register(name: str, unit: str, read: Callable[[], Iterable[Observation]]) -> None:
         metric = CAPTURE_METRICS[name]
-        create = meter.create_observable_gauge if metric.kind is Kind.GAUGE else meter.create_observable_counter
-        create(name, [lambda options: read()], unit, metric.help)
+        if metric.kind is Kind.GAUGE:
+            meter.create_observable_gauge(name, [lambda options: read()], unit, metric.help)
+        else:
+            meter.create_observable_counter(name, [lambda options: read()], unit, metric.help)
 
     def dropped() -> list[Observation]:
         by_reason = {

@@ -79,9 +79,9 @@ def used_bytes(path: Path) -> int:
 def test_a_torn_tail_loses_only_the_torn_records(data: st.DataObject) -> None:
     with tempfile.TemporaryDirectory() as name:
         path, expected, number = Path(name), dict[int, bytes](), 0
-        for _ in range(data.draw(st.integers(1, 3), "restarts")):
+        for _ in range(data.draw(st.integers(1, 3), label="restarts")):
             folder = open_folder(path)
-            for length in data.draw(st.lists(st.integers(0, 2 * PAGE_BYTES), max_size=8), "lengths"):
+            for length in data.draw(st.lists(st.integers(0, 2 * PAGE_BYTES), max_size=8), label="lengths"):
                 number += 1
                 expected[number] = bytes([number]) * length
                 assert folder.append(key(number), (expected[number][:7], expected[number][7:]))
@@ -90,7 +90,7 @@ def test_a_torn_tail_loses_only_the_torn_records(data: st.DataObject) -> None:
 
             segments = sorted(path.glob(f"*{SUFFIX}"))
             if segments:
-                cut = data.draw(st.integers(0, segments[-1].stat().st_size), "cut")
+                cut = data.draw(st.integers(0, segments[-1].stat().st_size), label="cut")
                 os.truncate(segments[-1], cut)
                 for known in list(expected):
                     location = folder.locations[key(known)]

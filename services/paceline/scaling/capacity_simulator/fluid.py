@@ -35,7 +35,8 @@ class FluidCluster:
         self._prefill_tokens = np.maximum(1, arrivals.prompt_tokens * (1 - scenario.workload.cached))
         self._cum_requests = np.append(0, np.cumsum(arrivals.weights))
         self._cum_prefill = np.append(0, np.cumsum(arrivals.weights * self._prefill_tokens))
-        self._first_token_at, self._end_progress = np.full((2, len(arrivals.times)), math.inf)
+        self._first_token_at = np.full(len(arrivals.times), math.inf)
+        self._end_progress = np.full(len(arrivals.times), math.inf)
         self._ttft_delay_s = np.zeros(len(arrivals.times))  # extra TTFT of prefills that take longer than a cycle
         self._started = self._arrived = 0
         self._prefill_done = 0.0

@@ -7,6 +7,7 @@ columns for the others. An older peer gets runs of one.
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, chain, groupby, pairwise
 from operator import attrgetter
+from typing import Any
 
 from paceline.types.draft_tree import Commits, Trees
 from paceline.types.messages import (
@@ -109,7 +110,7 @@ def read_draft_tasks(message: draft_pb2.DraftTask) -> list[DraftTask]:
     if not message.HasField("more"):
         return [first]
     more = message.more
-    columns = [
+    columns: list[Sequence[Any]] = [
         _read_fences(more.fences, first.fence),
         _split("more.appended", more.appended[:], more.appended_counts[:]),
         _read_traces(more.traceparents[:], first.trace),

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from operator import attrgetter
+from typing import Any
 
 from paceline.types.capabilities import DECLARED_OPTIONS, Capabilities
 from paceline.types.errors import InvalidRequest
@@ -185,7 +186,8 @@ def to_step(report: StepReport) -> verifier_pb2.StepReport:
 
 
 def from_step(message: verifier_pb2.StepReport) -> StepReport:
-    values = (*_step_values(message), tuple((point.tokens, point.seconds) for point in message.cost_curve))
+    curve = tuple((point.tokens, point.seconds) for point in message.cost_curve)
+    values: tuple[Any, ...] = (*_step_values(message), curve)
     return StepReport(*values)
 
 
