@@ -98,7 +98,7 @@ def test_every_example_is_forecast_within_a_tenth(tmp_path, cache_dtype):
 
 @pytest.mark.parametrize("context", [8192, 26000, 131072])
 def test_the_sliding_windows_of_gemma_4_31b_are_forecast_within_a_tenth(tmp_path, context):
-    """vLLM's module for Gemma needs torchvision, so the layers are written out, and Llama supplies the rest."""
+    """Gemma's layers are written out, and Llama supplies the rest."""
     config = vllm_config(tmp_path, SHAPES["Llama-3.1-8B-Instruct"], (f"--max-model-len={context}",))
     common = {"block_size": PAGE_TOKENS, "dtype": torch.bfloat16}
     full = AttentionSpec(**common, num_kv_heads=4, head_size=512)

@@ -23,7 +23,7 @@ DEFAULTS = {"write": "selective", "memory_bytes": 1 << 20}  # as on a GPU, the m
 
 
 def save_windows(root):
-    """vLLM's Llama has windows if its configuration does. Its modules for Gemma need torchvision."""
+    """vLLM's Llama has windows if its configuration does."""
     target = save_tiny(root / "target", transformers.LlamaConfig(**TINY, **WINDOWS))
     return TinyHead(root / "target", target, (), "", 0)
 

@@ -61,7 +61,6 @@ MAMBA2 = transformers.GraniteMoeHybridConfig(
     mamba_d_state=16,
     mamba_chunk_size=16,
 )
-# vLLM's modules for Qwen3.5 and Gemma need torchvision.
 MULTIMODAL = transformers.Idefics3Config(
     text_config=transformers.LlamaConfig(**TINY),
     vision_config={"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 1},

@@ -19,6 +19,7 @@ from vllm.v1.request import Request
 from paceline.engine.kv_cache.block_cache import STAGING_BYTES, Block, BlockLayout, LayerGroup
 from paceline.engine.kv_cache.sizes import block_pages
 from paceline.prefix_cache.blocks import make_layout_digest
+from paceline.runtime.machine.memory_files import create_memory_file
 from paceline.types.images import ImageSpan
 from paceline.vllm_adapter.images import VllmImages
 from paceline.vllm_adapter.page_copies import COPIED, GroupPages
@@ -131,7 +132,7 @@ class VllmBlockCache:
             states = [(spec.shapes, spec.dtypes) for spec in specs if isinstance(spec, MambaSpec)]  # pages of raw bytes
             facts += groups, states
 
-        staging = os.memfd_create("paceline-kv")  # unlike /dev/shm, it is not limited to 64 MB in a container
+        staging = create_memory_file("paceline-kv")
         os.ftruncate(staging, max(STAGING_BYTES, *(group.block_bytes for group in groups)))
         self._reports, reporting = os.pipe()
         self._descriptors += staging, self._reports, reporting
