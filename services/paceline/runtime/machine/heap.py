@@ -1,8 +1,10 @@
 """Tunes garbage collection for loading, and decides when freed heap memory returns to the system."""
 
+import atexit
 import contextlib
 import ctypes
 import gc
+import sys
 from collections.abc import Iterator
 
 GC_THRESHOLD = 20_000  # more objects than a batch of rounds allocates, and reference counting frees those
@@ -28,6 +30,13 @@ def loading(*, collect: bool = True) -> Iterator[None]:
         gc.set_threshold(GC_THRESHOLD)
     finally:
         gc.enable()
+
+
+@atexit.register
+def _unfreeze_for_triton() -> None:
+    """Triton's bindings would report frozen objects as leaks, in some thirty lines after the program's own output."""
+    if "triton" in sys.modules:
+        gc.unfreeze()
 
 
 def release_free_memory() -> None:

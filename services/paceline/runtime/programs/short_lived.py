@@ -17,9 +17,10 @@ def main() -> None:
     try:
         runpy.run_module(sys.argv[0], run_name="__main__")
     except SystemExit as done:
-        if done.code == 0:
+        if isinstance(done.code, int):
             sys.stdout.flush()
-            os._exit(0)  # tearing the modules down takes another second
+            sys.stderr.flush()
+            os._exit(done.code)  # tearing the modules down takes another second
         raise
 
 
