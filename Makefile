@@ -29,8 +29,8 @@ TOOLS_grpcurl := grpcurl
 TOOLS_jaeger := jaeger-all-in-one=1.31
 TOOLS_llama := llama.cpp=9222
 TOOLS_node := nodejs=26
-# Aider runs on no later Python.
-TOOLS_aider-python := python=3.12
+# For Aider and AIPerf, which do not install on Python 3.14.
+TOOLS_older-python := python=3.12
 TOOLS_ollama := "ollama=0.24=cpu*"
 # The coding agents among the names that `make clients ONLY=...` accepts.
 AGENTS := codex opencode qwen-code aider
@@ -280,9 +280,12 @@ suffix-decoding: install
 anthropic-client: install
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt $$(grep ^anthropic tests/acceptance/clients/requirements.txt)
 
-clients-environment: | .tools/node
+clients-environment: | .tools/node .tools/older-python
 	test -x .venv-clients/bin/python || $(PYTHON) -m venv .venv-clients
 	.venv-clients/bin/python -m pip install --progress-bar off -q -r tests/acceptance/clients/requirements.txt
+	test -x .venv-clients/aiperf/bin/python || .tools/older-python/bin/python -m venv .venv-clients/aiperf
+	.venv-clients/aiperf/bin/python -m pip install --progress-bar off -q -r tests/acceptance/clients/requirements-aiperf.txt
+	ln -sf ../aiperf/bin/aiperf .venv-clients/bin/aiperf
 	cp tests/acceptance/clients/package.json .venv-clients
 	PATH="$(CURDIR)/.tools/node/bin:$$PATH" npm install --prefix .venv-clients --ignore-scripts --no-audit --no-fund
 
@@ -310,10 +313,10 @@ $(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt te
 	  || { rm -rf $@; echo "Could not install $(TOOLS_$*) with micromamba; tests that need it will be skipped"; }
 
 # Install scripts are off because they would start an agent outside the test's network namespace.
-.tools/agents/.installed: tests/acceptance/agents/package.json tests/acceptance/agents/requirements.txt | .tools/node .tools/aider-python
+.tools/agents/.installed: tests/acceptance/agents/package.json tests/acceptance/agents/requirements.txt | .tools/node .tools/older-python
 	mkdir -p $(@D)
 	cp tests/acceptance/agents/package.json $(@D)
 	PATH="$(CURDIR)/.tools/node/bin:$$PATH" npm install --prefix $(@D) --ignore-scripts --no-audit --no-fund
-	test -x $(@D)/aider/bin/python || .tools/aider-python/bin/python -m venv $(@D)/aider
+	test -x $(@D)/aider/bin/python || .tools/older-python/bin/python -m venv $(@D)/aider
 	$(@D)/aider/bin/python -m pip install --progress-bar off -q -r tests/acceptance/agents/requirements.txt
 	touch $@

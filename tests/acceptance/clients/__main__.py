@@ -64,7 +64,7 @@ def client_packages(examples: Path = EXAMPLES) -> list[str]:
 
 def installed_versions() -> dict[str, str]:
     """Return the version of every package in the clients' environment."""
-    folders = [str(folder) for folder in VENV.glob("lib/python*/site-packages")]
+    folders = [str(folder) for root in (VENV, VENV / "aiperf") for folder in root.glob("lib/python*/site-packages")]
     return {package.name.lower().replace("_", "-"): package.version for package in distributions(path=folders)}
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.acceptance.clients.__main__ import EXAMPLES, TOOL_LOOPS, CheckResult, client_packages, run_client
 
-REQUIREMENTS = EXAMPLES.with_name("requirements.txt")
+REQUIREMENTS = sorted(EXAMPLES.parent.glob("requirements*.txt"))
 EXAMPLE = """
 import os
 from json import loads
@@ -26,7 +26,7 @@ async def run_source(folder: Path, source: str, deadline_s: float) -> list[Check
 
 
 def test_every_example_has_its_package() -> None:
-    lines = REQUIREMENTS.read_text().splitlines()
+    lines = [line for path in REQUIREMENTS for line in path.read_text().splitlines()]
     packages = {line.partition("==")[0].partition("[")[0] for line in lines if not line.startswith("#")}
     assert packages - {"torch"} == {*client_packages(), *client_packages(TOOL_LOOPS)} - {"paceline"}
 
