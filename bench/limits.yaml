@@ -26,6 +26,8 @@ native_peers_everyday_q4_k_m: &everyday_peers
 
 native_peers_everyday_q4_k_m_skylake: *everyday_peers
 
+native_peers_everyday_q4_k_m_zen3: *everyday_peers
+
 own_head:
   "sampled, speed *": {Intel Skylake: 1.62, AMD Zen 3: 1.16, other: 1.16}
   "greedy, speed *": {Intel Skylake: 1.57, AMD Zen 3: 1.13, other: 1.13}
