@@ -109,6 +109,7 @@ check: install ## Check lint, types, import layers, protocol compatibility and g
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	cd proto && ../$(BIN)/buf lint
+	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/c02a330.binpb
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/7b9ca38.binpb
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/72f6b42.binpb
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/cc9e22e.binpb

@@ -21,9 +21,10 @@ from bench.lib.tether import tethered
 
 THIS = "this"
 BASELINE = "baseline"
-RELEASE = "7b9ca389"
-RELEASE_VERSION = "0.5.0"
+RELEASE = "c02a330d"
+RELEASE_VERSION = "0.6.0"
 # A bar that demands a gain over a release keeps that baseline.
+RELEASE_0_5 = "7b9ca389"
 RELEASE_0_4 = "72f6b428"
 RELEASE_0_3 = "cc9e22e7"
 _READY_PREFIX = "paceline ready "

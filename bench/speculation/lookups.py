@@ -118,7 +118,7 @@ def main() -> int:
     )
     with benchmark_run(options) as arguments, tempfile.NamedTemporaryFile() as file:
         tokenizer = Tokenizer.from_buffer(transcripts.agent_tokenizer_files()["tokenizer.json"])
-        release, data = checkout.release_checkout(checkout.RELEASE), Path(file.name)
+        release, data = checkout.release_checkout(checkout.RELEASE_0_5), Path(file.name)
         ratios = []
         for name, found in transcripts.read_sets(arguments.transcripts).items():
             conversations = [tokenise(conversation, tokenizer) for conversation in found[: arguments.conversations]]

@@ -14,7 +14,7 @@ def load(release: str) -> dict[str, KeyTree]:
     return json.loads((RECORDINGS / f"{release}.json").read_text())
 
 
-@pytest.mark.parametrize("release", ["6cae906", "82cfeeb", "58cdeba", "cc9e22e", "72f6b42", "7b9ca38"])
+@pytest.mark.parametrize("release", ["6cae906", "82cfeeb", "58cdeba", "cc9e22e", "72f6b42", "7b9ca38", "c02a330"])
 async def test_responses_keep_the_released_keys(release: str) -> None:
     released = key_paths(load(release))
     assert released
@@ -22,4 +22,4 @@ async def test_responses_keep_the_released_keys(release: str) -> None:
 
 
 def test_the_latest_recording_covers_every_case() -> None:
-    assert load("7b9ca38").keys() >= CASES.keys()
+    assert load("c02a330").keys() >= CASES.keys()

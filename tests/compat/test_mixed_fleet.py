@@ -30,8 +30,8 @@ MIN_TREE_HITS = 10
 MAX_TOKENS = 200  # more than one grant of credit
 PLAIN, FIXED, AUTO = Speculation(mode="off"), Speculation(mode="fixed", max_draft_tokens=4), Speculation(mode="auto")
 NEW_OPTIONS = ({"cache_salt": "s"}, {"skip_special_tokens": False}, {"include_stop_str_in_output": True})
-REFUSED_OPTIONS = {"58cdeba": NEW_OPTIONS, "cc9e22e": (), "72f6b42": (), "7b9ca38": ()}  # by release
-RELEASES_WITH_TREES = ("72f6b42", "7b9ca38")
+REFUSED_OPTIONS = {"58cdeba": NEW_OPTIONS, "cc9e22e": (), "72f6b42": (), "7b9ca38": (), "c02a330": ()}  # by release
+RELEASES_WITH_TREES = ("72f6b42", "7b9ca38", "c02a330")
 
 
 @pytest.fixture(scope="module", params=REFUSED_OPTIONS)

@@ -77,7 +77,7 @@ async def test_released_sdk_generates_the_same_tokens(commit, verifiers_field, t
     await check_sdk(tmp_path, [tmp_path / "services", tmp_path / "clients/python"], verifiers_field)
 
 
-@pytest.mark.parametrize("commit", ["7b9ca38"])
+@pytest.mark.parametrize("commit", ["7b9ca38", "c02a330"])
 async def test_released_sdk_wheel_generates_the_same_tokens_without_the_servers_package(commit, tmp_path):
     unpack_release(commit, ["clients/python"], tmp_path)
     site = tmp_path / "site"

@@ -21,6 +21,7 @@ from pydantic_core import to_jsonable_python
 
 from tools.compat.commands import Delegated, program_flags, run_cli, run_until_parsing
 
+ENGINE_PROCESS = "paceline.verifier.delegating.process.__main__"  # only a verifier starts it, and it has no flags
 CONFIG_CLASSES = {
     "target": "TargetConfig",
     "verifier": "VerifierConfig",
@@ -91,7 +92,7 @@ class SourceTree:
         return [
             name.removesuffix(".__main__")
             for name in self._modules_matching(r'^if __name__ == "__main__"')
-            if name.endswith(".__main__") or name in self.documentation
+            if name != ENGINE_PROCESS and (name.endswith(".__main__") or name in self.documentation)
         ]
 
     def imports(self) -> dict[str, list[str]]:

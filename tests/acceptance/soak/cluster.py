@@ -191,7 +191,7 @@ class Cluster:
 
 
 def _with_small_tables(role: str, config: dict[str, Any]) -> dict[str, Any]:
-    """Only for the members whose memory is measured, because the release lacks these settings."""
+    """For the members whose memory is measured."""
     if role == "router":
         return config | {"affinity_prefixes": TABLE_ENTRIES, "response_store": {"memory_bytes": RESPONSE_STORE_BYTES}}
     if role == "verifier":
