@@ -74,6 +74,12 @@ def test_ids_are_parsed(name, parts):
     assert HubId.parse(name) == (parts and HubId(*parts))
 
 
+def test_huge_timeouts_in_the_environment_do_not_fail_a_download(hub, run):
+    hub.add("a/b", SINGLE)
+    folder = run("a/b", HF_HUB_ETAG_TIMEOUT="1500000000", HF_HUB_DOWNLOAD_TIMEOUT="1" + "0" * 30)
+    assert (Path(folder) / "model.safetensors").read_bytes() == b"weights"
+
+
 def test_only_metadata_and_indexed_weights_are_downloaded_and_only_once(hub, run):
     wanted = CONFIG | {"model.safetensors.index.json": index("a[1].safetensors", "b.safetensors")}
     wanted |= {"a[1].safetensors": b"a", "b.safetensors": b"b", "additional_chat_templates/tools.jinja": b"c"}

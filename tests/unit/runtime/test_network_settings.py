@@ -5,10 +5,12 @@ import os
 import ssl
 from importlib.util import find_spec
 
+import httpx
 import pytest
 from aiohttp import test_utils, web
 from paceline.cli.common.router_http import RouterHttp
 from paceline.cli.provenance.jaeger import find_spans
+from paceline.runtime.http.client import MAX_TIMEOUT_S, create_client
 from paceline.runtime.network_settings import proxy_variable
 from paceline.runtime.programs.key_log import ignore_unwritable_key_log
 from paceline.runtime.rpc.certificates import Certificates
@@ -67,6 +69,13 @@ def test_an_unusable_proxy_is_named_without_its_password(name, value, monkeypatc
     with pytest.raises(Failure, match=name) as failure:
         RouterHttp(REMOTE, None).get_text(PATH)
     assert "secret" not in str(failure.value)
+
+
+@pytest.mark.parametrize(("requested", "used"), [(None, MAX_TIMEOUT_S), (1e30, MAX_TIMEOUT_S), (45, 45)])
+def test_every_request_has_a_bounded_timeout(requested, used, server):
+    with create_client(httpx) as client:
+        response = client.get(server + PATH, timeout=requested)
+    assert response.request.extensions["timeout"] == dict.fromkeys(("connect", "read", "write", "pool"), used)
 
 
 def test_a_proxy_that_refuses_a_tunnel_is_named(server, monkeypatch):

@@ -1,4 +1,4 @@
-"""Creates httpx clients that follow ``network_settings``.
+"""Creates httpx clients that follow ``network_settings``, and whose requests have bounded timeouts.
 
 Left to itself, httpx reads every proxy and certificate variable when a client is created, and fails if any is unusable.
 """
@@ -10,6 +10,9 @@ from types import ModuleType
 from typing import Any
 
 from paceline.runtime.network_settings import BrokenSetting, proxy_url, proxy_variable, trusted_authorities
+
+# A library may pass no timeout, or one from a variable such as HF_HUB_ETAG_TIMEOUT that overflows a socket's.
+MAX_TIMEOUT_S = 3600.0
 
 
 def create_client(httpx: ModuleType, tls: ssl.SSLContext | None = None, **options: Any) -> Any:
@@ -33,6 +36,10 @@ class _Transport(contextlib.ExitStack):
         self._transports: dict[tuple[str, str | None], Any] = {}  # by scheme and proxy variable
 
     def handle_request(self, request: Any) -> Any:
+        request.extensions["timeout"] = {
+            phase: MAX_TIMEOUT_S if timeout_s is None else min(timeout_s, MAX_TIMEOUT_S)
+            for phase, timeout_s in request.extensions["timeout"].items()
+        }
         route = request.url.scheme, proxy_variable(str(request.url))
         with self._lock:
             if route not in self._transports:
