@@ -1,7 +1,7 @@
 """The evidence that is kept apart from the audit log. These files are only appended to.
 
     ANCHORS/NAME.anchor   one line per fsync of the log file: HASH NUMBER open|sealed
-    ANCHORS/expired       one line per file that retention deleted: NAME TIME REASON
+    ANCHORS/expired       one line per file that retention deleted: NAME TIME REASON LAST_WRITE
 
 Both start with the line "format_version N". A hash chain does not reveal that a file was truncated or rewritten as a
 whole; its anchors do. An attacker who can rewrite both folders can forge a log.
@@ -10,6 +10,7 @@ whole; its anchors do. An attacker who can rewrite both folders can forge a log.
 import fcntl
 import os
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,7 +23,9 @@ ANCHOR = ".anchor"
 EXPIRED = "expired"
 _HEADER = f"{FORMAT_VERSION_KEY} {FORMAT_VERSION}\n".encode()
 _ANCHOR_LINE = re.compile(rb"([0-9a-f]{32}) (\d{1,19}) (open|sealed)\b")
-_EXPIRED_LINE = re.compile(rb"^([!-~]+) ([\d:T-]+Z) (retention_days|retention_bytes)\b", re.MULTILINE)
+_EXPIRED_LINE = re.compile(
+    rb"^([!-~]+) ([\d:T-]+Z) (retention_days|retention_bytes)\b(?: (\d{1,12}\.\d{3})$)?", re.MULTILINE
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +35,14 @@ class Anchors:
     hashes: dict[int, bytes] = field(default_factory=dict)  # by record number
     sealed: bool = False
     found: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Expiry:
+    """The deletion of a log file by retention."""
+
+    description: str  # when and why
+    written_until: float  # its last write; earlier releases recorded only the deletion, which is later
 
 
 def anchor_folder(folder: Path, configured: str | Path | None) -> Path:
@@ -50,15 +61,19 @@ def read_anchors(folder: Path, name: str) -> Anchors:
     return Anchors({int(number): digest for digest, number, _ in lines}, sealed, found=text is not None)
 
 
-def append_expired(folder: Path, name: str, now: float, reason: str) -> None:
+def append_expired(folder: Path, name: str, now: float, reason: str, last_write: float) -> None:
     when = f"{datetime.fromtimestamp(now, UTC):%Y-%m-%dT%H:%M:%SZ}"
-    _append(folder / EXPIRED, f"{quote(os.fsencode(name))} {when} {reason}\n".encode())
+    _append(folder / EXPIRED, f"{quote(os.fsencode(name))} {when} {reason} {last_write:.3f}\n".encode())
 
 
-def read_expired(folder: Path) -> dict[str, str]:
-    """Map the names of expired files to the time and reason of their deletion."""
-    lines = _EXPIRED_LINE.findall(_read(folder / EXPIRED) or b"")
-    return {unquote(name): f"{when.decode()} by audit.{reason.decode()}" for name, when, reason in lines}
+def read_expired(folder: Path) -> dict[str, Expiry]:
+    """Return the expired files by name."""
+    expired = {}
+    for name, when, reason, last_write in _EXPIRED_LINE.findall(_read(folder / EXPIRED) or b""):
+        with suppress(ValueError):  # A damaged line leaves its file unexplained.
+            until = float(last_write) if last_write else datetime.fromisoformat(when.decode()).timestamp() + 1
+            expired[unquote(name)] = Expiry(f"{when.decode()} by audit.{reason.decode()}", until)
+    return expired
 
 
 def _append(path: Path, line: bytes) -> None:

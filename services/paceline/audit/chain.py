@@ -17,6 +17,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 
 import zstandard
@@ -29,6 +30,7 @@ LOG = ".log"
 COMPRESSED = ".log.zst"
 FORMAT_VERSION = 2
 NAME = re.compile(r"\d{8}T\d{12}-[0-9a-f]{8}")  # UTC time of creation, and a random part
+NAME_TIME = "%Y%m%dT%H%M%S%f"
 _VERSION = re.compile(rb'(?:^format_version |"format_version":)([1-9][0-9]{0,8})\b')
 _READ_BYTES = 1 << 18
 
@@ -76,11 +78,19 @@ def open_private(path: str, flags: int) -> int:
 
 
 def list_log_files(folder: Path) -> dict[str, Path]:
-    """Map log names to paths, oldest first."""
+    """Map log names to paths, oldest first. Files with other names are not Paceline's, and must be left alone."""
     result = {
         path.name.removesuffix(suffix): path for suffix in (LOG, COMPRESSED) for path in folder.glob(f"*{suffix}")
     }
-    return dict(sorted(result.items()))
+    return {name: result[name] for name in sorted(filter(NAME.fullmatch, result))}
+
+
+def created_at(name: str) -> float:
+    """Return the Unix time in a log's name, or 0 if it is not a date."""
+    try:
+        return datetime.strptime(name.partition("-")[0], NAME_TIME).replace(tzinfo=UTC).timestamp()
+    except ValueError:
+        return 0.0
 
 
 def is_being_written(path: Path) -> bool:

@@ -39,7 +39,7 @@ class Search:
     on_unreadable: Callable[[Path, Exception], object] | None = None  # Called for a file that is then skipped.
     since: float = 0.0
     request_ids: tuple[str, ...] = ()  # The last is a suffix of the others.
-    on_finding: Callable[[str], object] | None = None  # Called for each fault found in a chain.
+    on_finding: Callable[[str], object] | None = None  # Called for each fault that taints a wanted request.
 
 
 EVERYTHING = Search()
@@ -220,9 +220,10 @@ class _FileReader:
 
     def distrust(self, finding: str) -> None:
         """A forger can move a break in the chain to any later record, so it taints everything not yet confirmed."""
-        if self._search.on_finding is not None:
+        tainted = (*self._unconfirmed, *(response.findings for response in self._running.values()))
+        if self._search.on_finding is not None and any(findings is not self._header_findings for findings in tainted):
             self._search.on_finding(f"{self._name}: {finding}")
-        for findings in (*self._unconfirmed, *(response.findings for response in self._running.values())):
+        for findings in tainted:
             if len(findings) < MAX_FINDINGS:
                 findings.append(f"{self._name}: {finding}")
 

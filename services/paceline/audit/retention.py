@@ -30,28 +30,28 @@ def clean_up(config: AuditConfig, now: float) -> None:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 stat = path.stat()  # Fails if another router finished with the file before the lock was taken.
                 if stat.st_mtime < now - config.retention_days * DAY_S:
-                    _expire(config, name, now, "retention_days")
+                    _expire(config, name, now, "retention_days", stat.st_mtime)
                 elif config.retention_bytes is not None and kept_bytes >= config.retention_bytes:
-                    _expire(config, name, now, "retention_bytes")
+                    _expire(config, name, now, "retention_bytes", stat.st_mtime)
                 elif stat.st_size:  # An empty file may be about to be locked by its writer.
                     kept_bytes += stat.st_size if path.name.endswith(COMPRESSED) else _compress(path, stat)
         except (OSError, InvalidRequest) as error:
             _warn("audit: failed to clean up %s: %s", path.name, error)
 
 
-def _expire(config: AuditConfig, name: str, now: float, reason: str) -> None:
+def _expire(config: AuditConfig, name: str, now: float, reason: str, last_write: float) -> None:
     """Record the deletion before making it, so that a crash in between does not look like a loss."""
     folder = Path(config.folder)
     anchors = anchor_folder(folder, config.anchors)
     paths = [folder / f"{name}{LOG}", folder / f"{name}{COMPRESSED}"]
     try:
-        append_expired(anchors, name, now, reason)
+        append_expired(anchors, name, now, reason, last_write)
     except OSError as error:
         if error.errno not in {errno.ENOSPC, errno.EDQUOT} or anchors.stat().st_dev != folder.stat().st_dev:
             raise
         for path in filter(Path.exists, paths):  # Only this can make room. Unlinking a locked file would free nothing.
             os.truncate(path, 0)
-        append_expired(anchors, name, now, reason)
+        append_expired(anchors, name, now, reason, last_write)
     for path in paths:
         path.unlink(missing_ok=True)
     for path in (index_path(paths[0]), anchors / f"{name}{ANCHOR}"):

@@ -40,6 +40,7 @@ class UsageCaveats:
 
     findings: set[str] = field(default_factory=set)
     warnings: set[str] = field(default_factory=set)
+    unfinished: list[float] = field(default_factory=list)  # arrival times of the requests that have no end record
     num_unknown_prompts: int = 0  # logged by an earlier release under the policy `hashes`
 
 
@@ -133,12 +134,15 @@ def _read_parts(
         part = running.setdefault(id(response), _Part(response))
         part.latest_at = record.get("time", part.latest_at)
         caveats.warnings.update(response.warnings)
+        caveats.findings.update(response.findings)
         if record["kind"] == "round":
             part.num_logged = record["index"] + len(record["sources"]) - response.request["resumed_at"]
             if record["session"] in resumed_sessions:
                 part.tokens += record.get("ids", ())
         elif record["kind"] == "end":
             yield running.pop(id(response))
+    requests = (part.response.request for part in running.values())
+    caveats.unfinished += [request["time"] for request in requests if wanted(request)]
     yield from running.values()
 
 

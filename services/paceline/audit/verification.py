@@ -1,6 +1,6 @@
 """Checks log files against their hash chains, their anchors and one another."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -77,8 +77,20 @@ def _describe_range(first: int, last: int) -> str:
 
 
 @dataclass(slots=True)
+class Timeline:
+    """What a file, and its successor, tell about the times of any records that it lacks."""
+
+    header: Record = field(default_factory=dict)
+    successor: str = ""
+    last_record_at: float | None = None
+    gaps: list[tuple[float | None, float]] = field(default_factory=list)  # From the record before each gap record.
+    unsealed: bool = False
+    damaged: bool = False  # It has a finding other than its gaps and its missing seal.
+
+
+@dataclass(slots=True)
 class FileVerification:
-    """The result of verifying one log file. Field names are keys of ``paceline audit --verify --json``."""
+    """The result of verifying one log file. But for ``timeline``, the fields are the keys of ``--verify --json``."""
 
     name: str
     status: Status = "intact"
@@ -87,23 +99,29 @@ class FileVerification:
     dropped: int = 0  # Records that the router reported as dropped.
     expired: str = ""  # When and why retention deleted it.
     findings: list[str] = field(default_factory=list)
+    timeline: Timeline = field(default_factory=Timeline)
 
-    def add(self, status: Status, finding: str) -> None:
+    def add(self, status: Status, finding: str, *, damaged: bool = True) -> None:
         if finding:
             self.status = max(self.status, status, key=STATUSES.index)
             self.findings.append(finding)
+            self.timeline.damaged |= damaged
 
 
 def verify(
-    folder: Path, anchors: Path, since: float = 0.0, on_file: Callable[[], object] = lambda: None
+    folder: Path,
+    anchors: Path,
+    since: float = 0.0,
+    on_file: Callable[[], object] = lambda: None,
+    also: Collection[str] = (),
 ) -> list[FileVerification]:
     """Verify every file that exists, has an anchor, has expired or is named by another file.
 
-    With ``since``, only the files modified since then, and any missing files that they name.
+    With ``since``, only the files modified since then, those in ``also``, and any missing files that they name.
     """
     run = _Verification(folder, anchors)
     paths = [*list_log_files(folder).items(), *((path.stem, path) for path in anchors.glob(f"*{ANCHOR}"))]
-    recent = {name for name, path in paths if _modified_since(path, since)}
+    recent = {name for name, path in paths if name in also or _modified_since(path, since)}
     skipped = {name for name, _ in paths} - recent
     for name in sorted(recent if since else recent | run.expired.keys()):
         run.verify_file(name)
@@ -118,6 +136,11 @@ def _modified_since(path: Path, since: float) -> bool:
     with suppress(FileNotFoundError):
         return not since or path.stat().st_mtime >= since
     return True
+
+
+def _time_of(line: bytes) -> float | None:
+    time_s = parse_line(line).get("time")
+    return time_s if isinstance(time_s, int | float) else None
 
 
 class _Verification:
@@ -150,20 +173,23 @@ class _Verification:
         if result.name not in self.expired:
             self.expired = read_expired(self._anchors)  # It may have expired during this run.
         if result.name in self.expired:
-            result.status, result.expired = "expired", self.expired[result.name]
+            result.status, result.expired = "expired", self.expired[result.name].description
         elif anchors.found:
             result.add("lost", f"the file is missing, with at least {max(anchors.hashes, default=0)} records")
         else:
             result.add("lost", f"the file and its anchor are missing; {self.named_by.get(result.name)} names it")
 
     def _verify_present(self, result: FileVerification, path: Path, anchors: Anchors, *, is_open: bool) -> None:
-        chain, line = ChainCheck(result.name, anchors), b""
+        chain, line, timed_line = ChainCheck(result.name, anchors), b"", b""
         for line in read_log_lines(path):
             result.records += 1
             if finding := chain.check(line):
                 result.add("tampered", "" if result.findings and finding.endswith(_REWRITTEN) else finding)
             elif b' {"kind":"gap"' in line or b' {"kind":"files"' in line or chain.number == 1:
-                self._note(result, parse_line(line))
+                self._note(result, parse_line(line), timed_line)
+            if b'"time":' in line:
+                timed_line = line
+        result.timeline.last_record_at = _time_of(timed_line)
         result.add("tampered", chain.finish())
         result.unanchored = max(0, chain.number - chain.last_anchored)
         if not result.findings and not is_open:
@@ -171,20 +197,25 @@ class _Verification:
             if (stored := load_index(path)) is not None and stored != build_index(path):
                 result.add("tampered", "its index was changed")
         if result.dropped:
-            result.add("lost", f"its router dropped {result.dropped} records that it could not write")
+            result.add("lost", f"its router dropped {result.dropped} records that it could not write", damaged=False)
         if not anchors.found and result.records:
             result.add("unverified", f"it has no anchor in {self._anchors}")
         elif not (anchors.sealed or is_open):
             cause = "its router was killed or could not write"
-            result.add("lost", f"it was not sealed: {cause}, so any records after {chain.number} are lost")
+            finding = f"it was not sealed: {cause}, so any records after {chain.number} are lost"
+            result.add("lost", finding, damaged=False)
+            result.timeline.unsealed = True
 
-    def _note(self, result: FileVerification, record: Record) -> None:
+    def _note(self, result: FileVerification, record: Record, timed_line: bytes) -> None:
         """Collect what a record says about lost records and other files."""
         with suppress(LookupError, TypeError):
             names = record["names"] if record["kind"] == "files" else []
             if record["kind"] == "gap":
                 result.dropped += record["records"]
-            elif "previous" in record:
+                result.timeline.gaps.append((_time_of(timed_line), record["time"]))
+            elif record["kind"] == "file":
+                result.timeline.header = record
+            if "previous" in record:
                 names = [record["previous"]["file"]]
                 self._links.append((result.name, record["previous"]))
             for name in filter(NAME.fullmatch, names):
@@ -193,7 +224,10 @@ class _Verification:
     def check_links(self) -> None:
         for successor, link in self._links:
             result = self.results.get(str(link["file"]))
-            if result is None or result.status == "expired":
+            if result is None:
+                continue
+            result.timeline.successor = successor
+            if result.status == "expired":
                 continue
             if link.get("displaced"):
                 result.add("lost", "it was deleted, replaced or truncated while its router had it open")

@@ -27,7 +27,7 @@ from pathlib import Path
 
 from paceline.audit import index, retention
 from paceline.audit.anchors import ANCHOR, anchor_folder, append_anchor
-from paceline.audit.chain import FORMAT_VERSION, LOG, NAME, ChainHead, list_log_files, open_private
+from paceline.audit.chain import FORMAT_VERSION, LOG, NAME_TIME, ChainHead, list_log_files, open_private
 from paceline.audit.records import Record
 from paceline.audit.shared_inputs import SHARED, InputPacker
 from paceline.config.router import AuditConfig
@@ -67,7 +67,7 @@ class _File:
     """An open log file. One thread appends to it and another syncs it."""
 
     def __init__(self, folder: Path, anchors: Path, header: Record) -> None:
-        self.name = f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}-{secrets.token_hex(4)}"
+        self.name = f"{datetime.now(UTC):{NAME_TIME}}-{secrets.token_hex(4)}"
         self.head = self._anchored = ChainHead(self.name.encode())
         self.size = 0
         self.opened_at = time.monotonic()
@@ -357,4 +357,4 @@ class AuditWriter:
             file.close()
 
     def _list_names(self) -> set[str]:
-        return set(filter(NAME.fullmatch, list_log_files(self._folder)))
+        return set(list_log_files(self._folder))

@@ -69,9 +69,9 @@ class AuditConfig(StrictConfig):
     anchors: str = ""
     """Folder for the heads of the hash chains. Keep it out of reach of anyone who can modify the log. Defaults to a
     subfolder of the log."""
-    on_write_error: Literal["degrade", "block"] = "degrade"
-    """While the log cannot be written, requests continue and are marked unaudited (`degrade`). With `block`, running
-    requests wait until their time limit, new ones are refused and the router reports that it is not ready."""
+    on_write_error: Literal["degrade", "block"] = "block"
+    """While the log cannot be written, `block` refuses new requests, fails running ones after 30 s and reports that the
+    router is not ready. With `degrade`, requests continue and are marked unaudited, and may be missing from bills."""
     wait_ms: float = Field(1000.0, gt=0)
     """With `degrade`: maximum time a token waits for its record to be written."""
     fsync_s: float = Field(1.0, gt=0)

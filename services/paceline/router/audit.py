@@ -21,6 +21,7 @@ from paceline.types.facts import RequestFact, RoundFact
 from paceline.types.requests import REPLAY_CONTENT, ContentPolicy, Request, Started, StreamEvent
 
 MAX_REJECTIONS_PER_MINUTE = 600  # recorded per tenant; a rejected request costs its sender nothing
+MAX_BLOCKED_S = 30.0  # then a running request fails, and its client can resume it on another router
 _UNWRITABLE = "the audit log cannot be written at the moment"
 
 
@@ -127,8 +128,10 @@ class Auditor:
             return event
         session = self._sessions.get(session_id)
         position = self.writer.appended if session is None else session.log_position
-        written = await self.writer.written(position, timeout_s)
+        written = await self.writer.written(position, min(timeout_s, MAX_BLOCKED_S))
         if self._blocking and not written:
+            if timeout_s > MAX_BLOCKED_S:
+                raise Unavailable(_UNWRITABLE)
             raise DeadlineExceeded("the audit log was not written within the request's time limit")
         if session is not None:  # otherwise it has ended, here or on the stream that resumed it
             displaced = session.first_position < self.writer.lost_through

@@ -102,7 +102,7 @@ def test_each_kind_of_tampering_is_reported(
 
 
 def test_a_missing_or_renamed_file_is_reported(log: Path) -> None:
-    log.rename(log.with_stem("other"))
+    log.rename(log.with_stem("29990101T000000000000-00000000"))
     assert [finding[:16] for finding in findings(log.parent)] == [
         "the file is miss",
         "record 1 was cha",
@@ -173,7 +173,7 @@ async def test_block_policy_holds_tokens_until_a_full_disk_has_space(tmp_path: P
 
 async def test_degrade_policy_marks_the_response_unaudited_and_counts_dropped_records(tmp_path: Path) -> None:
     (disk := Disk()).responsive.clear()
-    auditor = auditor_with_session(writer := writer_of(tmp_path, disk, wait_ms=1))
+    auditor = auditor_with_session(writer := writer_of(tmp_path, disk, wait_ms=1, on_write_error="degrade"))
     marked = replace(completed(), unaudited=True)
     assert await auditor.wait_recorded("s", completed(), FOREVER_S) == marked
     writer.append([{}] * MAX_PENDING)

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from paceline.audit.anchors import append_anchor, append_expired, read_anchors, read_expired
+from paceline.audit.anchors import Expiry, append_anchor, append_expired, read_anchors, read_expired
 from paceline.audit.chain import ChainHead, is_being_written, list_log_files
 from paceline.audit.retention import DAY_S, clean_up
 from paceline.audit.verification import verify
@@ -166,9 +166,9 @@ def test_a_line_cut_short_by_a_full_disk_does_not_spoil_the_next(tmp_path):
     for name in ("a.anchor", "expired"):
         (tmp_path / name).write_bytes(b"format_version 2\n0123")
     append_anchor(tmp_path, "a", ChainHead(b"f" * 32, 7), sealed=False)
-    append_expired(tmp_path, "a b", 0, "retention_days")
+    append_expired(tmp_path, "a b", 0, "retention_days", 7.5)
     assert read_anchors(tmp_path, "a").hashes == {7: b"f" * 32}
-    assert read_expired(tmp_path) == {"a b": "1970-01-01T00:00:00Z by audit.retention_days"}
+    assert read_expired(tmp_path) == {"a b": Expiry("1970-01-01T00:00:00Z by audit.retention_days", 7.5)}
 
 
 async def test_a_log_of_format_version_1_verifies_beside_a_new_one(tmp_path):

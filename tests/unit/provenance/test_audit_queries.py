@@ -92,11 +92,12 @@ async def test_a_look_up_that_skips_earlier_records_still_reaches_an_anchor(tmp_
 
 async def test_a_damaged_file_does_not_hide_the_others(tmp_path):
     await write_files(tmp_path, session("a"))
-    (tmp_path / "0.log.zst").write_bytes(b"garbage")
+    name = "20000101T000000000000-00000000"
+    (tmp_path / f"{name}.log.zst").write_bytes(b"garbage")
     for command in ("audit a", "audit"):
         result = await run(f"{command} --folder {tmp_path}")
-        assert (result.exit_code, "could not read all of 0.log.zst" in result.stderr) == (0, True)
-    assert "0: tampered" in (await run(f"audit --verify --folder {tmp_path}")).stdout
+        assert (result.exit_code, f"could not read all of {name}.log.zst" in result.stderr) == (0, True)
+    assert f"{name}: tampered" in (await run(f"audit --verify --folder {tmp_path}")).stdout
 
 
 async def test_the_index_skips_other_files_but_follows_a_session_into_the_next(tmp_path):

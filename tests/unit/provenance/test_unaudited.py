@@ -46,7 +46,9 @@ async def marks(client, path, *, stream):
 
 async def test_every_api_marks_unaudited_output(tmp_path):
     async with (
-        watched(tmp_path / "log", audit={"wait_ms": 1e3 * FOREVER_S, "fsync_s": 0.02}) as env,
+        watched(
+            tmp_path / "log", audit={"on_write_error": "degrade", "wait_ms": 1e3 * FOREVER_S, "fsync_s": 0.02}
+        ) as env,
         http(env) as client,
     ):
         cases = [(path, stream) for path in BODIES for stream in (False, True)]
@@ -66,9 +68,9 @@ async def test_every_api_marks_unaudited_output(tmp_path):
             assert json.loads((await run(f"{generate} --json")).stdout)["unaudited"]
 
 
-async def test_a_blocking_router_is_not_ready_and_refuses_at_once_until_it_can_write(tmp_path):
+async def test_by_default_a_router_is_not_ready_and_refuses_at_once_until_it_can_write(tmp_path):
     async with (
-        watched(tmp_path / "log", audit={"on_write_error": "block", "fsync_s": 0.02}) as env,
+        watched(tmp_path / "log", audit={"fsync_s": 0.02}) as env,
         http(env) as client,
     ):
         with unwritable(tmp_path / "log"):

@@ -120,7 +120,7 @@ def _verify(folder: Path, anchors: Path, since: float, *, as_json: bool) -> None
         require_files(folder)
     for file in files:
         if as_json:
-            click.echo(json.dumps(asdict(file)))
+            click.echo(json.dumps({name: value for name, value in asdict(file).items() if name != "timeline"}))
         else:
             for finding in file.findings:
                 click.echo(printable(f"{file.name}: {file.status}: {finding}"))

@@ -2,6 +2,7 @@
 
 import html
 import json
+import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -12,6 +13,7 @@ import click
 from paceline_client import TokenSource
 
 from paceline.audit.filters import parse_since, request_filter
+from paceline.audit.losses import Loss
 from paceline.audit.reading import AuditedResponse, AuditedToken, Search, find_responses, read_events, read_responses
 from paceline.terminal.controls import escape_controls
 from paceline.terminal.errors import Failure
@@ -19,6 +21,7 @@ from paceline.terminal.paint import COLORS, legend
 from paceline.terminal.table import printable, table
 
 COLUMNS = ("index", "id", "text", "model", "fingerprint", "source", "drafter", "position", "confidence", "round")
+_MAX_LOSSES = 20  # that are listed
 _PAGE = """<!doctype html><html lang="en"><meta charset="utf-8"><title>Paceline audit</title>
 <meta http-equiv="content-security-policy" content="default-src 'none'; style-src 'unsafe-inline'">
 <style>:root{color-scheme:light dark} body{font:15px/1.6 system-ui;max-width:70rem;margin:2rem auto;padding:0 1rem}
@@ -53,6 +56,14 @@ def format_time(time_s: float) -> str:
 
 def warn(message: str) -> None:
     click.echo(printable(f"warning: {message}"), err=True)
+
+
+def warn_of_losses(losses: Sequence[Loss]) -> None:
+    for loss in losses[:_MAX_LOSSES]:
+        end = "on" if math.isinf(loss.end) else f"to {format_time(math.ceil(loss.end))}"
+        warn(f"records from {format_time(loss.start)} {end} may be lost: {loss.file}: {loss.reason}")
+    if unlisted := losses[_MAX_LOSSES:]:
+        warn(f"{len(unlisted)} more losses follow; the last begins at {format_time(unlisted[-1].start)}")
 
 
 def log_search(anchors: str | None, since: float = 0.0) -> Search:

@@ -10,13 +10,15 @@ from typing import Any
 
 import click
 
+from paceline.audit.anchors import anchor_folder
 from paceline.audit.filters import parse_since, request_filter
+from paceline.audit.losses import Loss, find_losses
 from paceline.audit.records import Record
 from paceline.audit.usage import COUNTS, ResponseUsage, UsageCaveats, read_usage
 from paceline.cli.provenance import render
 from paceline.config.loading import load
 from paceline.config.prices import PriceList
-from paceline.terminal.errors import BadInput, handle_cli_errors
+from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
 from paceline.terminal.spreadsheet import csv_text
 from paceline.terminal.table import table
 
@@ -63,7 +65,7 @@ def command(
     as_json: bool,
     as_csv: bool,
 ) -> None:
-    """Report tokens and cost from the audit log. Exits 1 if its records fail verification."""
+    """Report tokens and cost from the audit log. Exits 1 if records of the period are lost or fail verification."""
     if as_json and as_csv:
         raise BadInput("choose one of --json and --csv")
     dimensions = _parse_dimensions(by)
@@ -81,14 +83,29 @@ def command(
     groups, overall = _group(responses, dimensions)
     rows = [dict(zip(dimensions, key, strict=True)) | _totals(groups[key], prices) for key in sorted(groups)]
     total = _totals(overall, prices)
+    losses = find_losses(folder, anchor_folder(folder, anchors), start)
+    losses = [loss for loss in losses if loss.affects(end, caveats.unfinished)]
+    if not (since or until):  # then the period is the one that the log retains
+        losses = _without_expired(losses)
     if as_json:
-        click.echo(json.dumps({"currency": prices and prices.currency, "rows": rows, "total": total}, default=float))
+        report = {"currency": prices and prices.currency, "rows": rows, "total": total}
+        click.echo(json.dumps(report | {"complete": not (losses or caveats.findings)}, default=float))
     elif as_csv:
         click.echo(csv_text([[*dimensions, *total], *(list(row.values()) for row in rows)]), nl=False)
     else:
         click.echo(_table(dimensions, rows, total, prices))
     _warn_about(caveats, sorted(overall.keys() - prices.models.keys()) if prices else [])
+    render.warn_of_losses(losses)
     render.require_verified([sorted(caveats.findings)])
+    if losses:
+        remedy = "choose a period without these times, or restore the files; pass --anchors if they are kept elsewhere"
+        raise Failure(f"the totals may be too low, because records of this period may be lost; {remedy}")
+
+
+def _without_expired(losses: Sequence[Loss]) -> list[Loss]:
+    if ends := [loss.end for loss in losses if loss.expired]:
+        render.warn(f"retention has deleted records up to {render.format_time(max(ends))}, which are not counted")
+    return [loss for loss in losses if not loss.expired]
 
 
 def _parse_dimensions(by: Sequence[str]) -> list[str]:
