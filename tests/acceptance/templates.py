@@ -1,7 +1,8 @@
 """Renders generated conversations with every chat template in a folder, such as llama.cpp's models/templates.
 
 Bars: every piece of text but reasoning reaches the prompt, or the refusal names a message. A conversation that
-transformers renders whole gives the same prompt. Templates for chat refuse at most 1 % of the conversations.
+transformers renders whole gives the same prompt, if each call is followed by its result. Templates for chat refuse at
+most 1 % of the conversations.
 """
 
 import json
@@ -61,6 +62,14 @@ def _for_transformers(messages, no_content):
         yield no_content | message
 
 
+def _has_results_in_order(messages):
+    expected = []
+    for message in messages:
+        expected += [None] * (message["role"] != "tool") + [call["id"] for call in message.get("tool_calls", ())]
+    has_calls = any(expected)
+    return not has_calls or expected == [message.get("tool_call_id") for message in messages]
+
+
 def check(template, chat):
     """Return the outcome, and the reason for a refusal or failure."""
     try:
@@ -73,6 +82,8 @@ def check(template, chat):
     if uses_tools and template.tool_format == JSON:  # the generic format replaces the template's own
         return "adapted", ""
     outcome = "adapted", ""
+    if not _has_results_in_order(chat.messages):
+        return outcome
     for reference in reference_prompts(template.source, chat):
         if reference == _TIME.sub("", prompt):
             return "unchanged", ""

@@ -151,9 +151,10 @@ def test_a_template_that_omits_tool_definitions_gets_a_section_in_its_own_format
     )
 
 
-def test_parallel_calls_are_rendered_as_text_if_the_template_allows_only_one(tmp_path: Path) -> None:
+def test_final_parallel_calls_are_rendered_as_text_if_the_template_allows_only_one(tmp_path: Path) -> None:
     both = ("assistant", MessageBody("", (CALL, ToolCall("call_2", "get_weather", ""))))
-    text = render(make_codec(tmp_path, LLAMA), (USER_MESSAGE, both, TOOL_MESSAGE))
+    codec, messages = make_codec(tmp_path, LLAMA), [to_template_message(*message) for message in (USER_MESSAGE, both)]
+    text = codec.render_chat(messages, Toolbox(json.dumps([WEATHER])), ending="closed")
     assert '{"name": "get_weather", "parameters": {"city": "Tromsø", "n": [1]}}; {"name"' in text
 
 

@@ -10,10 +10,13 @@ from paceline.engine.loader.tokenizer import served_files
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.text.adaptation.probes import TOOL
 from paceline.text.chat import ChatTemplate
+from paceline.text.templates import CompiledTemplate
+from paceline.types.errors import InvalidRequest
 from paceline.types.requests import Toolbox
 
 from tests.ollama_store import add_model
 from tests.scripted_model import Script, scripted_cluster, tokenizer_files
+from tests.unit.text.test_adaptation import FAIL, HABITS, source
 
 TEMPLATES = Path(__file__).parents[2] / "congruence" / "chat_templates"
 SYSTEM = {"role": "system", "content": "You are a harbour pilot. '{{ 1 }}' \\n $x\n%} 海 🌊"}
@@ -34,38 +37,52 @@ def load(folder, jinja, **layers):
     return files, served_files(LocalModel(folder, "pilot", ollama_manifest=manifest), warnings.append), warnings
 
 
-@pytest.mark.parametrize("family", ["qwen", "llama", "gemma-3", "mistral", "phi", "granite", "deepseek", "gpt-oss"])
+@pytest.mark.parametrize(
+    "family", ["qwen", "llama", "gemma", "gemma-3", "mistral", "phi", "granite", "deepseek", "gpt-oss"]
+)
 def test_a_chat_begins_as_in_ollama(tmp_path, family):
     layers = {"system": SYSTEM["content"].encode(), "messages": json.dumps(HISTORY).encode()}
-    stored, served, _ = load(tmp_path, (TEMPLATES / f"{family}.jinja").read_bytes(), **layers)
+    stored, served, warnings = load(tmp_path, (TEMPLATES / f"{family}.jinja").read_bytes(), **layers)
     original, extended = ChatTemplate(stored, SPECIAL), ChatTemplate(served, SPECIAL)
-    assert extended.render([QUESTION]) == original.render([SYSTEM, *HISTORY, QUESTION])
-    assert extended.render([OWN_SYSTEM, QUESTION]) == original.render([OWN_SYSTEM, *HISTORY, QUESTION])
+    for tools in (None, Toolbox(json.dumps([TOOL]))):
+        assert extended.render([QUESTION], tools) == original.render([SYSTEM, *HISTORY, QUESTION], tools)
+        own = extended.render([OWN_SYSTEM, QUESTION], tools)
+        assert own == original.render([OWN_SYSTEM, *HISTORY, QUESTION], tools)
     assert extended.tool_format == original.tool_format
-
-
-@pytest.mark.parametrize(
-    ("family", "layers", "warning"),
-    [
-        ("qwen", {"system": b"\xff"}, "SYSTEM text is ignored"),
-        ("qwen", {"messages": b"[1]"}, "MESSAGE text is ignored"),
-        ("qwen", {"template": b"{{ .Prompt }}"}, "TEMPLATE is ignored"),
-        ("gemma", {"system": b"Pilot."}, "SYSTEM text is ignored"),
-        ("gemma-3", {"system": b"Pilot."}, "requests that have tools"),
-    ],
-)
-def test_what_is_dropped_is_a_warning(tmp_path, family, layers, warning):
-    _, served, warnings = load(tmp_path, (TEMPLATES / f"{family}.jinja").read_bytes(), **layers)
-    assert [warning in line for line in warnings] == [True]
-    assert "Wind?" in ChatTemplate(served, SPECIAL).render([QUESTION])
-
-
-def test_a_template_with_its_own_tool_format_needs_no_warning(tmp_path):
-    template = b"{{ tools | tojson }}<tool_call>arguments</tool_call>"
-    template += b"{% for m in messages %}{{ m.role }}:{{ m.content }}{% endfor %}"
-    _, served, warnings = load(tmp_path, template, system=b"Pilot.")
     assert warnings == []
-    assert "system:Pilot." in ChatTemplate(served, SPECIAL).render([QUESTION], Toolbox(json.dumps([TOOL])))
+
+
+@pytest.mark.parametrize("habit", ["no system", "no system with tools", "one system", "alternates"])
+def test_the_lines_are_adapted_like_a_requests_own_messages(tmp_path, habit):
+    history = [{"role": "system", "content": "Be kind."}, *HISTORY[::-1]]
+    _, served, _ = load(
+        tmp_path, source(HABITS[habit]).encode(), system=b"Pilot.", messages=json.dumps(history).encode()
+    )
+    prompt = ChatTemplate(served, SPECIAL).render([QUESTION], Toolbox(json.dumps([TOOL])))
+    assert [prompt.count(text) for text in ("Pilot.", "Be kind.", "High.", "Tide?", "Wind?")] == [1] * 5
+
+
+def test_a_program_that_only_runs_the_served_template_applies_them_too(tmp_path):
+    _, served, _ = load(tmp_path, (TEMPLATES / "qwen.jinja").read_bytes(), system=SYSTEM["content"].encode())
+    assert SYSTEM["content"] in CompiledTemplate(ChatTemplate(served, SPECIAL).source).run(messages=[QUESTION])
+
+
+def test_an_error_counts_only_the_requests_messages(tmp_path):
+    jinja = source(("'Wind' in text", FAIL)).encode()
+    _, served, _ = load(tmp_path, jinja, system=b"Pilot.", messages=json.dumps(HISTORY).encode())
+    with pytest.raises(InvalidRequest, match=r"^messages\.2: "):
+        ChatTemplate(served, SPECIAL).render([*HISTORY, QUESTION])
+
+
+@pytest.mark.parametrize(("layers", "line"), [({"system": b"\xff"}, "SYSTEM"), ({"messages": b"[1]"}, "MESSAGE")])
+def test_a_model_with_an_unreadable_line_is_refused(tmp_path, layers, line):
+    with pytest.raises(InvalidRequest, match=f"{line} text cannot be read"):
+        load(tmp_path, (TEMPLATES / "qwen.jinja").read_bytes(), **layers)
+
+
+def test_a_go_template_is_a_warning(tmp_path):
+    _, _, warnings = load(tmp_path, (TEMPLATES / "qwen.jinja").read_bytes(), template=b"{{ .Prompt }}")
+    assert ["TEMPLATE is ignored" in line for line in warnings] == [True]
 
 
 @pytest.mark.parametrize("served_as", ["pilot", "pilot:latest", "blob"])

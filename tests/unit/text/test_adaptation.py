@@ -106,8 +106,12 @@ PARTS = ["1", "2"]
             [U, call("fg"), result("g", "G"), result("f")],
             f"[user U]{LOOP_TEXT}[assistant <g a=1>][tool G]",
         ),
-        ("one call", [U, call("f", arguments="[7]")], "[user U][assistant <f arguments=[7]>]"),
-        ("one call", [U, call("f", arguments=r'{"a":"\ud800"}')], r'[user U][assistant <f arguments={"a":"\ud800"}>]'),
+        ("one call", [U, call("f", arguments="[7]"), result("f")], "[user U][assistant <f arguments=[7]>][tool R]"),
+        (
+            "one call",
+            [U, call("f", arguments=r'{"a":"\ud800"}'), result("f")],
+            r'[user U][assistant <f arguments={"a":"\ud800"}>][tool R]',
+        ),
         (
             "no calls",
             [U, *LOOP],

@@ -8,7 +8,9 @@ from enum import Enum, auto
 from functools import cache
 
 from paceline.text.adaptation.dialect import Dialect, Rejected, Render, detect_dialect
+from paceline.text.adaptation.opening import NO_OPENING, Opening
 from paceline.text.adaptation.probes import TOOL, TOOL_NAME, Probe, sample
+from paceline.text.adaptation.results import in_call_order
 from paceline.text.adaptation.rewrites import rewrites
 from paceline.text.messages import Conversation, calls_of, message_text
 from paceline.text.tools.prompts import Tools, with_optional_fields
@@ -33,9 +35,16 @@ class Adapter:
 
     Small probes, each rendered once, show which rewrites the template needs. They cannot cover every order of turns,
     so the outcome is checked with a probe of the conversation's own shape.
+
+    Args:
+        closed: ``render`` adds no generation prompt.
     """
 
-    def __init__(self, render: Render, tool_format: str, *, has_tools: bool) -> None:
+    def __init__(
+        self, render: Render, tool_format: str, *, has_tools: bool, closed: bool = False, opening: Opening = NO_OPENING
+    ) -> None:
+        self._closed = closed
+        self._opening = opening
         self._dialect = detect_dialect(render, tool_format, has_tools=has_tools)
         self._plain = replace(self._dialect, renders_tools=False, renders_results=False, call_style=None)
         self._rewrites = rewrites(tool_format)
@@ -48,6 +57,15 @@ class Adapter:
 
     def render(self, messages: Conversation, tools: Tools) -> str:
         """Return the prompt, or raise Unrenderable."""
+        opened = self._opening.add_to(messages)
+        try:
+            return self._adapt(opened, tools)
+        except Unrenderable as error:
+            at_fault = None if error.index is None else opened[error.index]
+            error.index = next((index for index, message in enumerate(messages) if message is at_fault), None)
+            raise
+
+    def _adapt(self, messages: Conversation, tools: Tools) -> str:
         probe, probe_tools = Probe(messages), [TOOL] if tools else []
         for dialect, rewriting, definitions in self._attempts(tools):
             with suppress(Rejected):
@@ -85,7 +103,7 @@ class Adapter:
         return True
 
     def _render(self, dialect: Dialect, rewriting: _Rewriting, messages: Conversation, tools: Tools) -> str:
-        messages = dialect.prepare(messages, tools)
+        messages = dialect.prepare(in_call_order(messages, closed=self._closed), tools)
         if rewriting is not _Rewriting.NONE:
             for rewrite, outlines in self._rewrites.items():
                 rewritten = list(rewrite(messages))

@@ -139,12 +139,11 @@ def _serialise_calls(messages: Conversation) -> Iterator[Message]:
     while index < len(messages):
         message, calls = messages[index], calls_of(messages[index])
         index += 1
-        following = messages[index : index + len(calls)]
-        results = {result.get("tool_call_id"): result for result in following if result["role"] == "tool"}
-        if len(results) == len(calls) > 1 and results.keys() == {call.get("id") for call in calls}:
+        results = messages[index : index + len(calls)]
+        if sum(result["role"] == "tool" for result in results) == len(calls) > 1:
             index += len(calls)
-            for call in calls:
-                yield from ({**message, "tool_calls": [call]}, results[call.get("id")])
+            for call, result in zip(calls, results, strict=True):  # ``in_call_order`` has paired them
+                yield from ({**message, "tool_calls": [call]}, result)
                 message = {"role": "assistant", "content": ""}
         else:
             yield message
