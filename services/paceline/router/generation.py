@@ -66,7 +66,7 @@ class Generation:
             request,
             routing,
             generate=partial(self._attempt, choice, deadline),
-            is_up=lambda model: self._context.preparation.workers.serves(model, ()),
+            serves=self._context.preparation.workers.serves,
         )
 
     def _deadline(self, request: Request) -> Deadline:

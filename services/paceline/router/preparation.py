@@ -182,6 +182,7 @@ class Preparation:
         max_work = estimate_max_work(request, texts, config.max_tokens_limit or model.context_length)
         if model.images is not None and request.resume is None:
             image_tokens = model.images.max_tokens * (len(request.images) - len(image_notes))
+            image_tokens = min(image_tokens, model.context_length)
             max_work = Work(max_work.prompt_tokens + image_tokens, max_work.output_tokens)
         if (limit := request.prompt_options.max_tokens(model.context_length)) is not None and request.resume is None:
             max_work = Work(min(max_work.prompt_tokens, limit), max_work.output_tokens)
@@ -190,8 +191,7 @@ class Preparation:
     def _image_notes(self, request: Request, model: VerifierInfo) -> Mapping[SourceImage, str]:
         max_images = self._context.config.max_images
         if request.resume is None:
-            is_fallback = bool(request.route and request.route.failed)
-            return select_notes(request.images, model, max_images, is_fallback=is_fallback) if request.images else {}
+            return select_notes(request.images, model, max_images) if request.images else {}
         check_count("resume.images", len(request.resume.images), max_images)
         if request.resume.images and model.images is None:
             raise media_refusal("resume.images", "image", model.text_only_reason)
@@ -202,7 +202,8 @@ class Preparation:
         prompt = await self.check(request)
         if not request.images:
             return NO_IMAGES
-        prepare = partial(prepare_images, request, prompt.image_notes, prompt.model, self._context.images)
+        text_tokens = (prompt.texts.characters - len(prompt.texts.prediction)) // CHARACTERS_PER_TOKEN
+        prepare = partial(prepare_images, request, prompt.image_notes, prompt.model, self._context.images, text_tokens)
         return replace(await self.once(("images", request.model), prepare), codec=prompt.codec)
 
     async def _resolve(self, request: Request, deadline: Deadline) -> tuple[SessionSpec, Finish | None]:

@@ -9,6 +9,7 @@ import re
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import NamedTuple
 
 MARKER = re.compile(r"(\[image \d{1,6} [0-9a-f]{16}\])")  # stands for an image in the text of a message
@@ -20,6 +21,15 @@ MAX_SCALED_PIXELS = 4096 * 4096  # that any verifier takes
 TEXT_ONLY = "the model reads only text"
 
 
+class ImageUse(IntEnum):
+    """How much the next answer depends on an image. If not all fit, the lowest give way to notes."""
+
+    ANSWERED = 0  # it precedes the last answer
+    SEEN_RESULT = 1  # of a tool in the current turn; the model has made a call since
+    SEEN_MESSAGE = 2  # likewise, but in a message between two calls, where some agents put their screenshots
+    REQUIRED = 3  # it belongs to the current turn's question, or the model has not seen it yet
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class SourceImage:
     """An image as a client sent it."""
@@ -29,7 +39,8 @@ class SourceImage:
     data: bytes | memoryview  # empty if the client only referred to it
     is_base64: bool
     data_digest: str
-    refused_as: str  # in the newest message, which is refused rather than given a note: the field that is named then
+    refused_as: str  # the field that is refused if the model cannot read it; empty if it then gets a note
+    use: ImageUse = ImageUse.REQUIRED
 
     @property
     def marker(self) -> str:

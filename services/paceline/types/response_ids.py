@@ -8,6 +8,7 @@ CHAT_PREFIX = "chatcmpl-"
 COMPLETION_PREFIX = "cmpl-"
 RESPONSE_PREFIX = "resp_"
 MESSAGE_PREFIX = "msg_"
+CONTINUATION_SUFFIX = "c"  # ends the id of an output item that continues the last message of its input
 MAX_ID_CHARS = 128
 ID_CHARACTERS = "A-Za-z0-9._:-"  # safe in headers, logs and file names
 
@@ -15,7 +16,7 @@ _NONCE = "(?:[0-9a-f]+~)?"
 _NONCE_BYTES = 8
 _DIGEST_CHARS = 16
 _RESPONSE_ID = re.compile(f"(?:{CHAT_PREFIX}|{COMPLETION_PREFIX}|{RESPONSE_PREFIX}|{MESSAGE_PREFIX}){_NONCE}(.+)")
-_OUTPUT_ITEM_ID = re.compile(rf"(?:msg|rs|fc|ctc)_({_NONCE}(.+))_\d+")  # of the Responses API
+_OUTPUT_ITEM_ID = re.compile(rf"(?:msg|rs|fc|ctc)_({_NONCE}(.+))_\d+({CONTINUATION_SUFFIX})?")  # of the Responses API
 _UNSAFE = re.compile(f"[^{ID_CHARACTERS}]")
 
 
@@ -37,6 +38,11 @@ def response_id_of_item(item_id: str) -> str:
     """Return the id of the response that has this output item, or an empty string if no response can have it."""
     match = _OUTPUT_ITEM_ID.fullmatch(item_id)
     return RESPONSE_PREFIX + match[1] if match else ""
+
+
+def is_continuation(item_id: object) -> bool:
+    match = _OUTPUT_ITEM_ID.fullmatch(item_id) if isinstance(item_id, str) else None
+    return bool(match and match[3])
 
 
 def possible_request_ids(seen_id: str) -> tuple[str, ...]:

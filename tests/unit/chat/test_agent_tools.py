@@ -224,8 +224,9 @@ async def test_an_error_from_the_router_names_the_tool_as_the_client_listed_it()
 
 def test_the_details_of_a_hosted_tool_and_its_earlier_calls_are_left_out_with_it():
     earlier = {"type": "web_search_call", "id": "ws_1", "status": "completed"}
-    parsed = parse_response({"input": [*ASK, earlier], "tools": TOOLS[:1], "include": ["web_search_call.results"]})
-    assert (parsed.tools, len(parsed.messages)) == (None, 1)
+    items = [*ASK, earlier, {"role": "assistant", "content": "Noon."}, *ASK]
+    parsed = parse_response({"input": items, "tools": TOOLS[:1], "include": ["web_search_call.results"]})
+    assert (parsed.tools, len(parsed.messages)) == (None, 3)
     assert parsed.warnings.params("omitted_content") == ["input.1"]
     blocks = [{"type": "server_tool_use"}, {"type": "web_search_tool_result"}, {"type": "text", "text": "Noon."}]
     parsed = parse_count_request({"messages": [*ASK, {"role": "assistant", "content": blocks}, *ASK]})

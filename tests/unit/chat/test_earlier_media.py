@@ -1,7 +1,8 @@
-"""Media is refused in the newest message, and becomes a note once the conversation has gone on."""
+"""Media is refused until its question has been answered, and then becomes a note."""
 
 import pytest
 from paceline.router.http.body import MAX_BODY_BYTES
+from paceline_client import InvalidRequestError, Message
 
 from tests.scripted_model import Script, scripted_cluster
 from tests.unit.chat.kit import warnings_of
@@ -60,24 +61,50 @@ async def test_earlier_media_becomes_a_note(path):
     script = Script("A")
     async with scripted_cluster(script) as served:
         for medium, part in media(path).items():
-            for rest in ([ANSWER, FOLLOW_UP], [FOLLOW_UP], TOOL_LOOPS[APIS[path]]):
+            for rest in ([ANSWER, FOLLOW_UP], [*TOOL_LOOPS[APIS[path]], ANSWER, FOLLOW_UP, *TOOL_LOOPS[APIS[path]]]):
                 response = await send(served, path, asking_about(part), *rest)
                 assert warnings_of(response.json()) == [("omitted_content", f"{key_of(path)}.0.content.1")]
                 if path in TOOL_LOOPS:
                     assert f"What is it?\n[The {medium} was left out" in script.prompts[-1]
         large = asking_about(media(path, "A" * MAX_BODY_BYTES)["image"])
-        assert (await send(served, path, large, FOLLOW_UP)).status_code == 200
+        assert (await send(served, path, large, ANSWER, FOLLOW_UP)).status_code == 200
         assert (await send(served, path, large)).status_code == 400
 
 
 @pytest.mark.parametrize("path", APIS)
-async def test_the_newest_media_is_refused(path):
+async def test_media_since_the_last_answer_is_refused(path):
+    loop = TOOL_LOOPS[APIS[path]]
+    endings = (
+        [],
+        [{"role": "system", "content": "Be brief."}],
+        [FOLLOW_UP],
+        [ANSWER],
+        [ANSWER | {"content": ""}, FOLLOW_UP],
+        [*loop, *loop],
+        [ANSWER, *loop],
+    )
     async with scripted_cluster(Script("A")) as served:
         for part in media(path).values():
-            for rest in ([], [{"role": "system", "content": "Be brief."}]):
+            for rest in endings:
                 response = await send(served, path, asking_about(part), ANSWER, asking_about(part), *rest)
                 assert response.status_code == 400
                 assert response.json()["error"]["message"].startswith(f"{key_of(path)}.2.content.1.type: ")
+
+
+@pytest.mark.parametrize("path", [CHAT, RESPONSES])
+async def test_media_in_the_opening_system_message_is_refused_until_an_answer(path):
+    system = asking_about(media(path)["image"]) | {"role": "system"}
+    async with scripted_cluster(Script("A")) as served:
+        for rest, status in (([FOLLOW_UP], 400), ([ANSWER, FOLLOW_UP], 400), ([FOLLOW_UP, ANSWER, FOLLOW_UP], 200)):
+            assert (await send(served, path, system, *rest)).status_code == status
+
+
+async def test_the_sdk_has_the_same_rule():
+    question, again = Message("user", "What is it?", images=[b"ABC"]), Message("user", "Well?")
+    async with scripted_cluster(Script("A")) as served:
+        with pytest.raises(InvalidRequestError, match=r"chat\.messages\.0\.images"):
+            await served.sdk.chat([question, again])
+        assert (await served.sdk.chat([question, Message("assistant", "B"), again])).message.content == "A"
 
 
 async def test_media_in_other_fields_and_the_text_of_a_document():
@@ -90,6 +117,6 @@ async def test_media_in_other_fields_and_the_text_of_a_document():
         assert "Say hi.\n[The image was left out" in script.prompts[-1]
         assert (await send(served, CHAT, with_images)).json()["error"]["param"] == "messages.0.images"
         document = {"type": "document", "source": {"type": "text", "data": "High tide is at noon."}}
-        assert warnings_of((await send(served, MESSAGES, asking_about(document), FOLLOW_UP)).json()) == []
+        assert warnings_of((await send(served, MESSAGES, asking_about(document))).json()) == []
         assert "High tide is at noon." in script.prompts[-1]
         assert (await send(served, CHAT, asking_about({"type": "tool_use"}), FOLLOW_UP)).status_code == 400

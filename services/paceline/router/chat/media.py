@@ -1,58 +1,83 @@
 """Converts content parts to text, for the Chat Completions, Responses and Messages APIs.
 
-An image becomes a marker, since only the model that is chosen later decides whether it can be read. Other media in a
-tool's result or an earlier message become a note. Rejecting them would end the conversation, because a client sends its
-whole history with every request. Only the newest message is refused, so that its author knows.
+An image becomes a marker, since only the model that is chosen later decides whether it can be read. Other media are
+refused if they were sent since the last answer. Before it they become a note, because a client sends its whole history
+with every request. So do those in a tool's result, which an agent cannot take back.
 """
 
 import hashlib
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any
+from dataclasses import replace
+from typing import Any, NamedTuple
 
+from paceline.router.chat.current_turn import CurrentTurn
 from paceline.router.request_warnings import Warnings
 from paceline.router.validation import check_count, parse_text, require_shallow
 from paceline.text.media import DATA_KEYS, medium_of
 from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.images import SourceImage
+from paceline.types.images import ImageUse, SourceImage
+from paceline.types.requests import Content
 
 TEXT_PARTS = ("text", "input_text", "output_text")  # not a set, because the value looked up may be unhashable
 MAX_SOURCE_IMAGES = 4096  # including those that become notes
-_INSTRUCTION_ROLES = ("system", "developer")
 _IMAGE_MEDIA = ("image", "screenshot")
 _DATA_URL = re.compile(rb"data:([^,]{0,256}),", re.IGNORECASE)
 _OTHER_URL = re.compile(rb"\w{1,16}:")
 _NOT_READ = "only text and images are supported"
-
-
-def newest_index(roles: Sequence[object]) -> int:
-    """Return the index of the newest message. Instructions that a client appends after it do not count."""
-    return next((index for index in reversed(range(len(roles))) if roles[index] not in _INSTRUCTION_ROLES), 0)
+_PROCESSOR_OPTIONS = ("media_io_kwargs", "mm_processor_kwargs")  # of a request
+_SIZE_OPTIONS = ("max_pixels", "min_pixels", "resized_height", "resized_width")  # of a part, for Qwen's models
+_TOOL_LISTINGS = ("_list_tools", "_tool_listing")
+_DEFAULT_TRANSFORMATIONS = ({}, {"oversized_image": "downsize"}, {"oversized_image": None}, None)
 
 
 def media_refusal(field: str, medium: str, reason: str = _NOT_READ) -> Unsupported:
     # Some clients recognise Anthropic's "Could not process image", and then drop the image from their history.
-    problem = f"Could not process {medium} parts in the newest message, because {reason}"
-    return Unsupported(field, problem=problem, hint="send the message without it")
+    problem = f"Could not process {medium} parts sent since the last answer, because {reason}"
+    return Unsupported(field, problem=problem, hint="remove it from the conversation")
+
+
+class _Place(NamedTuple):
+    message_index: int
+    is_result: bool
 
 
 class Media:
-    """Collects the images of one request, and warns of what it replaces with notes."""
+    """Collects the images of one request, and what is left out of it.
+
+    Call ``enter`` before converting each message's parts, and ``settle`` once all messages are parsed.
+    """
 
     def __init__(self, warnings: Warnings | None = None) -> None:
         self.warnings = Warnings() if warnings is None else warnings
         self.images: list[SourceImage] = []
+        self._place = _Place(0, is_result=False)
+        self._image_places: list[_Place] = []
+        self._last_omission: tuple[int, Unsupported] | None = None  # the index of its message, and its refusal
 
-    def text(self, part: Mapping[str, Any], field: str, *, is_newest: bool) -> str:
-        """Return the text that stands for a part with a medium. Raises Unsupported in the newest message."""
-        if _is_image(part):
-            return self.image(part, field, refused_as=f"{field}.type" if is_newest else "")
-        if is_newest:
-            raise media_refusal(f"{field}.type", str(medium_of(part)))
-        return self._part_text(part, field)
+    def enter(self, message_index: int, role: object) -> None:
+        self._place = _Place(message_index, role == "tool")
 
-    def image(self, value: object, field: str, *, refused_as: str = "") -> str:
+    def settle(self, messages: Sequence[tuple[str, Content]]) -> None:
+        """Decide what each image is needed for. Raises Unsupported if the current turn has lost anything."""
+        if not self.images and self._last_omission is None:
+            return
+        turn = CurrentTurn.of(messages)
+        if self._last_omission is not None and self._last_omission[0] >= turn.start:
+            raise self._last_omission[1]
+        for index, (image, place) in enumerate(zip(self.images, self._image_places, strict=True)):
+            use = _use_at(place, turn)
+            refused_as = "" if place.is_result or use is ImageUse.ANSWERED else image.refused_as
+            self.images[index] = replace(image, use=use, refused_as=refused_as)
+
+    def refuse_processor_options(self, body: Mapping[str, Any]) -> None:
+        if self.images:
+            _refuse_options(body, _PROCESSOR_OPTIONS, "")
+
+    def image(self, value: object, field: str, *, refused_as: str) -> str:
         """Return the marker of an image that a part, a data URL or plain base64 holds."""
+        if isinstance(value, dict):
+            _check_image_options(value, field)
         data = _encoded_data(value)
         if data_url := _DATA_URL.match(data):
             data = data[data_url.end() :]
@@ -65,17 +90,30 @@ class Media:
         check_count("images", len(self.images) + 1, MAX_SOURCE_IMAGES)
         digest = hashlib.sha256(data).hexdigest()
         self.images.append(SourceImage(len(self.images), field, data, is_base64, digest, refused_as))
+        self._image_places.append(self._place)
         return self.images[-1].marker
 
-    def note(self, medium: str, field: str) -> str:
+    def note(self, medium: str, field: str, *, refused_as: str) -> str:
         self.warnings.add("omitted_content", field, f"This {medium} was replaced with a note, because {_NOT_READ}.")
+        if not self._place.is_result:
+            self._last_omission = self._place.message_index, media_refusal(refused_as, medium)
         return f"[The {medium} was left out, because the model cannot read it.]"
+
+    def omit_built_in(self, item: Mapping[str, Any], field: str) -> None:
+        """Leave out a call or result of a vendor's built-in tool, in a conversation that began with another server."""
+        self.warnings.add("omitted_content", field, "This was left out, because its tool is not supported.")
+        kind = item["type"]
+        only_lists_tools = kind.endswith(_TOOL_LISTINGS) or "tool_search" in f"{kind} {item.get('name')}"
+        if not only_lists_tools:
+            hint = "the server has no built-in tools, so remove it or send its result as text"
+            self._last_omission = self._place.message_index, Unsupported(f"{field}.type", got=kind, hint=hint)
 
     def result_texts(self, parts: list[Any], field: str) -> tuple[str, ...]:
         check_count(field, len(parts))
-        return tuple(self._part_text(part, f"{field}.{index}") for index, part in enumerate(parts))
+        return tuple(self.text(part, f"{field}.{index}") for index, part in enumerate(parts))
 
-    def _part_text(self, part: object, field: str) -> str:
+    def text(self, part: object, field: str) -> str:
+        """Return the text that stands for a content part."""
         if isinstance(part, str):
             return parse_text(part, field)
         if not isinstance(part, dict) or not isinstance(kind := part.get("type"), str):
@@ -85,11 +123,13 @@ class Media:
         if kind == "tool_reference":
             return f"The tool {parse_text(part.get('tool_name'), f'{field}.tool_name')} is available."
         if _is_image(part):
-            return self.image(part, field)
+            return self.image(part, field, refused_as=f"{field}.type")
         if text := self._embedded_text(part, field):
+            if isinstance(citations := part.get("citations"), dict) and citations.get("enabled"):
+                self.warnings.add("ignored_option", f"{field}.citations", "The answer has no citations.")
             headings = [part[key] for key in ("title", "source", "context") if isinstance(part.get(key), str)]
             return parse_text("\n".join([*headings, text]), field)
-        return self.note(medium_of(part) or "content", field)
+        return self.note(medium_of(part) or "content", field, refused_as=f"{field}.type")
 
     def _embedded_text(self, part: Mapping[str, Any], field: str) -> str:
         """Return the text of a search result, of a document that is not binary, or of an MCP resource."""
@@ -103,6 +143,29 @@ class Media:
             require_shallow(content, field)  # this bounds the recursion
             return "\n".join(self.result_texts(content, f"{field}.content"))
         return content if isinstance(content, str) else ""
+
+
+def _use_at(place: _Place, turn: CurrentTurn) -> ImageUse:
+    if place.message_index < turn.start:
+        return ImageUse.ANSWERED
+    if not turn.first_call < place.message_index < turn.last_call:
+        return ImageUse.REQUIRED
+    return ImageUse.SEEN_RESULT if place.is_result else ImageUse.SEEN_MESSAGE
+
+
+def _check_image_options(part: Mapping[str, Any], field: str) -> None:
+    _refuse_options(part, _SIZE_OPTIONS, f"{field}.")
+    if isinstance(source := part.get("image_url"), dict):
+        _refuse_options(source, _SIZE_OPTIONS, f"{field}.image_url.")
+    if part.get("transformations") not in _DEFAULT_TRANSFORMATIONS:
+        problem = "the model's processor may scale an image of any size, so its dimensions cannot be kept"
+        raise Unsupported(f"{field}.transformations", problem=problem, hint="remove it to allow scaling")
+
+
+def _refuse_options(holder: Mapping[str, Any], names: Sequence[str], prefix: str) -> None:
+    if name := next(filter(holder.get, names), None):
+        problem = "the server's settings decide how images are processed"
+        raise Unsupported(prefix + name, problem=problem, hint="remove it")
 
 
 def _is_image(part: Mapping[str, Any]) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from paceline.router.chat.custom_tools import arguments_of
-from paceline.router.chat.media import TEXT_PARTS, Media, media_refusal, newest_index
+from paceline.router.chat.media import TEXT_PARTS, Media
 from paceline.router.chat.tools import parse_name
 from paceline.router.validation import (
     MAX_ITEMS,
@@ -50,11 +50,19 @@ def parse_messages(
     messages: Sequence[Mapping[str, Any]], field: str = "messages", media: Media | None = None
 ) -> Messages:
     media = Media() if media is None else media
-    newest = newest_index([message.get("role") for message in messages])
-    return tuple(
-        _parse_message(message, f"{field}.{index}", media, is_newest=index >= newest)
-        for index, message in enumerate(messages)
-    )
+    parsed = []
+    for index, message in enumerate(messages):
+        media.enter(index, message.get("role"))
+        parsed.append(_parse_message(message, f"{field}.{index}", media))
+    media.settle(parsed)
+    return tuple(parsed)
+
+
+def refuse_chat_fields(message: Mapping[str, Any], path: str) -> None:
+    """Raise Unsupported if a message of another API carries content in a field that only chat completions read."""
+    if name := next(filter(message.get, (*MEDIA_FIELDS, *sorted(_UNSUPPORTED_FIELDS), "tool_calls")), None):
+        problem = "this API's messages do not have this field"
+        raise Unsupported(f"{path}.{name}", problem=problem, hint="send its content in this API's own form")
 
 
 def drop_unknown_message_fields(messages: object) -> list[str]:
@@ -68,12 +76,12 @@ def drop_unknown_message_fields(messages: object) -> list[str]:
     return dropped
 
 
-def _parse_message(message: Mapping[str, Any], path: str, media: Media, *, is_newest: bool) -> tuple[str, Content]:
+def _parse_message(message: Mapping[str, Any], path: str, media: Media) -> tuple[str, Content]:
     check_count(path, len(message))
     if "role" not in message:
         raise missing(f"{path}.role")
     role = normalise_role(message["role"], f"{path}.role")
-    message = _without_media(message, path, media, is_newest=is_newest and role != "tool")
+    message = _without_media(message, path, media)
     _check_fields(message, role, path)
     name = parse_text(message.get("name") or "", f"{path}.name")
     if role == "assistant":
@@ -90,24 +98,22 @@ def _parse_message(message: Mapping[str, Any], path: str, media: Media, *, is_ne
     return role, MessageBody(text, name=name) if name else text
 
 
-def _without_media(message: Mapping[str, Any], path: str, media: Media, *, is_newest: bool) -> Mapping[str, Any]:
+def _without_media(message: Mapping[str, Any], path: str, media: Media) -> Mapping[str, Any]:
     """Return a message with markers and notes in its content, for the media there and in its other fields."""
     content = message.get("content")
     if isinstance(content, list):
         check_count(f"{path}.content", len(content))
         content = [
-            media.text(part, f"{path}.content.{index}", is_newest=is_newest) if medium_of(part) else part
+            media.text(part, f"{path}.content.{index}") if medium_of(part) else part
             for index, part in enumerate(content)
         ]
     for name in filter(message.get, MEDIA_FIELDS):
         field, value = f"{path}.{name}", message[name]
         parts = list(content if isinstance(content, list) else filter(None, [content]))
         if MEDIA_FIELDS[name] == "image" and isinstance(value, list):  # Ollama's form
-            content = [*parts, *(media.image(item, field, refused_as=field if is_newest else "") for item in value)]
-        elif is_newest:
-            raise media_refusal(field, MEDIA_FIELDS[name])
+            content = [*parts, *(media.image(item, field, refused_as=field) for item in value)]
         else:
-            content = [*parts, media.note(MEDIA_FIELDS[name], field)]
+            content = [*parts, media.note(MEDIA_FIELDS[name], field, refused_as=field)]
     return {**message, "content": content} if isinstance(content, list) else message
 
 
@@ -140,7 +146,7 @@ def _parse_assistant(message: Mapping[str, Any], name: str, path: str) -> Messag
     sources = [(f"{path}.{key}", message.get(key)) for key in _REASONING_FIELDS] + [
         (f"{path}.content", _reasoning_parts(content))
     ]
-    reasoning = next(filter(None, (_parse_reasoning(value, field) for field, value in sources)), "")
+    reasoning = next(filter(None, (parse_reasoning(value, field) for field, value in sources)), "")
     calls = _parse_calls(message.get("tool_calls") or [], f"{path}.tool_calls")
     return MessageBody(parse_content(text, f"{path}.content", from_assistant=True), calls, reasoning, name)
 
@@ -153,7 +159,7 @@ def _is_reasoning_part(part: object) -> bool:
     return isinstance(part, dict) and part.get("type") in _REASONING_PARTS
 
 
-def _parse_reasoning(value: object, field: str) -> str:
+def parse_reasoning(value: object, field: str) -> str:
     """Accept text, or a list of blocks in which providers wrap it. Encrypted blocks and summaries have none."""
     if not isinstance(value, list):
         return parse_text(value, field) if isinstance(value, str) else ""

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from paceline.router.chat.media import MAX_SOURCE_IMAGES, Media, newest_index
+from paceline.router.chat.media import MAX_SOURCE_IMAGES, Media
 from paceline.router.chat.messages import Messages, parse_messages
 from paceline.router.chat.options import dump_template_kwargs, parse_effort
 from paceline.router.chat.tools import MAX_TOOLS_CHARS, parse_tools
@@ -46,29 +46,24 @@ def from_chat(message: generation.Chat, files: Sequence[bytes], media: Media) ->
         raise InvalidRequest(
             "chat.messages.images", expected="each of the request's images once, in order", got=indices
         )
-    newest = newest_index([turn.role for turn in message.messages])
     turns = [_message_json(turn) for turn in message.messages]
     for number, turn in enumerate(message.messages):
         if turn.images:
-            is_required = number >= newest and turn.role != "tool"
-            turns[number]["content"] = _with_markers(
-                turn, f"chat.messages.{number}.images", files, media, is_required=is_required
-            )
-    return parse_messages(turns, "chat.messages")
+            media.enter(number, turn.role)
+            turns[number]["content"] = _with_markers(turn, f"chat.messages.{number}.images", files, media)
+    messages = parse_messages(turns, "chat.messages")
+    media.settle(messages)
+    return messages
 
 
-def _with_markers(
-    turn: generation.ChatMessage, field: str, files: Sequence[bytes], media: Media, *, is_required: bool
-) -> str:
+def _with_markers(turn: generation.ChatMessage, field: str, files: Sequence[bytes], media: Media) -> str:
     content = turn.content
     pieces: list[str] = []
     offset = 0
     for number, image in enumerate(turn.images):
         if not offset <= image.offset <= len(content):
             raise InvalidRequest(f"{field}.{number}.offset", expected=f"{offset} to {len(content)}", got=image.offset)
-        marker = media.add(
-            files[image.index], f"{field}.{number}", is_base64=False, refused_as=field if is_required else ""
-        )
+        marker = media.add(files[image.index], f"{field}.{number}", is_base64=False, refused_as=field)
         pieces += content[offset : image.offset], marker
         offset = image.offset
     return "".join(pieces) + content[offset:]

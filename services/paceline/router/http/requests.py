@@ -28,7 +28,7 @@ from paceline.router.validation import parse_text
 from paceline.text.reasoning import THINKING_SWITCHES
 from paceline.types.cache_salt import digest_cache_salt
 from paceline.types.chat import ChatOptions
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest
 from paceline.types.images import SourceImage
 from paceline.types.params import (
     MAX_BAD_WORDS,
@@ -296,9 +296,7 @@ def _parse_chat(body: Mapping[str, Any], field_filter: FieldFilter) -> ParsedReq
     fields = validate(ChatBody, drop_neutral_fields(body, CHAT_NEUTRAL, field_filter.warnings))
     media = Media(field_filter.warnings)
     messages = parse_messages(fields.messages, media=media)
-    for name in ("media_io_kwargs", "mm_processor_kwargs"):
-        if media.images and getattr(fields, name):
-            raise Unsupported(name, problem="the server's settings decide how images are processed", hint="remove it")
+    media.refuse_processor_options(body)
     max_tokens = _limit(fields.max_completion_tokens)
     if max_tokens is None:
         max_tokens = _limit(fields.max_tokens)

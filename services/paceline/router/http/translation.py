@@ -8,6 +8,7 @@ from paceline.router.chat.media import Media
 from paceline.router.http.requests import CHAT_FIELDS, ParsedRequest, parse_chat
 from paceline.router.http.tool_list import ToolList
 from paceline.router.request_warnings import Warnings
+from paceline.text.media import MEDIA_FIELDS
 from paceline.types.errors import InvalidRequest
 
 _INERT_FIELDS = {
@@ -17,6 +18,7 @@ _INERT_FIELDS = {
 OUTPUT_FIELDS = CHAT_FIELDS - _INERT_FIELDS | {
     "input", "instructions", "max_output_tokens", "previous_response_id", "text",  # Responses
     "output_config", "output_format", "stop_sequences", "system",  # Messages
+    "prompt", "system_instruction", "system_prompt", *MEDIA_FIELDS,  # content, at other servers
 }  # fmt: skip
 """The fields that can change the output in some API. In one that lacks them, they are a mistake rather than new."""
 
@@ -37,6 +39,11 @@ class Translation:
         self._origins: list[str] = []
         self._renamed = renamed
 
+    def enter(self, role: object) -> None:
+        """Say whose the next part is. It is placed in the last message if that has the role, else in the next one."""
+        joins_last = bool(self.messages) and self.messages[-1]["role"] == role
+        self.media.enter(len(self.messages) - joins_last, role)
+
     def add_message(self, origin: str, **message: Any) -> dict[str, Any]:
         self.messages.append(message)
         self._origins.append(origin)
@@ -48,6 +55,8 @@ class Translation:
             parsed = parse_chat({**fields, "messages": self.messages, "tools": self.tools.tools})
         except InvalidRequest as error:
             raise error.renamed(self._client_field(error.field)) from None
+        self.media.settle(parsed.messages)
+        self.media.refuse_processor_options(fields)
         self.warnings.extend(parsed.warnings, self._client_field)
         return replace(
             parsed,

@@ -3,12 +3,13 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from paceline.router.images.selection import CONTEXT_SHARE, TOO_MANY, by_need, least_needed
 from paceline.router.images.uploads import ImageUploads, PreparedImage
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import NOT_IN_PROMPT, RequestTexts, replace_markers
+from paceline.text.encoding import NOT_IN_PROMPT, RequestTexts, replace_markers, require_prompt_fits
 from paceline.types.cache_salt import cache_scope
 from paceline.types.errors import InvalidRequest
-from paceline.types.images import ImageSpan, OmittedImage, PromptImage, SourceImage
+from paceline.types.images import ImageSpan, ImageUse, OmittedImage, PromptImage, SourceImage
 from paceline.types.requests import Request, Resume
 from paceline.types.workers import VerifierInfo
 
@@ -60,13 +61,18 @@ class ChatImages:
 
 
 async def prepare_images(
-    request: Request, notes: Mapping[SourceImage, str], model: VerifierInfo, uploads: ImageUploads
+    request: Request, notes: Mapping[SourceImage, str], model: VerifierInfo, uploads: ImageUploads, text_tokens: int
 ) -> ChatImages:
-    """Prepare the images that have no note yet. Raises InvalidRequest if a required one cannot be read."""
+    """Prepare the images that have no note yet, the most needed first, until their share of the context is full.
+
+    Raises InvalidRequest if a required one cannot be read or does not fit.
+    """
     notes = dict(notes)
     prepared = {}
     causes = {}
-    for image in _wanted(request):
+    num_tokens = 0
+    wanted = by_need(_wanted(request))
+    for position, image in reversed(list(enumerate(wanted))):
         if image in notes:
             continue
         try:
@@ -76,7 +82,21 @@ async def prepare_images(
                 raise error.renamed(image.field) from None
             notes[image] = _UNREADABLE
             causes[image] = f"{_UNREADABLE} ({error.reason})"
-    return ChatImages(prepared, notes, causes)
+            continue
+        num_tokens += len(prepared[image].tokens.tokens)
+        if image.use is ImageUse.REQUIRED:
+            if request.prompt_options.truncate_prompt_tokens is None:  # saves decoding the rest
+                require_prompt_fits(num_tokens, model.context_length, "messages")
+        elif num_tokens > CONTEXT_SHARE * (model.context_length - text_tokens):
+            assert model.images is not None, model.model_id
+            capacity = int(CONTEXT_SHARE * model.context_length) // model.images.max_tokens
+            notes = dict.fromkeys(least_needed(wanted, position + 1, capacity=capacity), TOO_MANY) | notes
+            break
+    return ChatImages(
+        {image: prepared[image] for image in request.images if image in prepared and image not in notes},
+        {image: notes[image] for image in request.images if image in notes},
+        causes,
+    )
 
 
 def _wanted(request: Request) -> tuple[SourceImage, ...]:

@@ -1,12 +1,13 @@
 """Tries a routed request's models in order until one produces a token."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 
 from paceline.router.routes.schema import Route
 from paceline.router.routes.table import Routing
+from paceline.types.capabilities import IMAGES
 from paceline.types.errors import (
     BudgetExceeded,
     DeadlineExceeded,
@@ -24,7 +25,7 @@ class Attempt:
     """A choice's try of one model. Whoever serves it reports its progress here."""
 
     request: Request
-    num_fallbacks: int = 0  # models that are up, and would be tried if this one were overloaded
+    num_fallbacks: int = 0  # models that are up and can read it, and would be tried if this one were overloaded
     refused: bool = False  # by the tenant's limits or the router's queue, which all models share
     on_submitted: Callable[[], None] = lambda: None  # from then on, it waits only for the model
 
@@ -59,21 +60,25 @@ async def generate_with_fallbacks(
     routing: Routing,
     *,
     generate: Generate,
-    is_up: Callable[[str], bool],
+    serves: Callable[[str, Collection[str]], bool],
 ) -> AsyncGenerator[StreamEvent]:
     """Yield the events of the first model that answers. If none does, raise the error of the first one.
 
     While a fallback remains, ``Started`` is held back until the first token, so a client only ever sees one model.
+
+    Args:
+        serves: As ``Workers.serves``.
     """
     choice, route, models = routing
+    needs = [IMAGES] if any(image.refused_as for image in request.images) else []
     first_error: PacelineError | None = None
     for index, model in enumerate(models):
         has_fallback = index + 1 < len(models)
-        num_fallbacks = sum(map(is_up, models[index + 1 :])) if "overloaded" in route.fallback_on else 0
-        attempt = Attempt(_request_for(model, request, choice), num_fallbacks)
+        fallbacks = models[index + 1 :] if "overloaded" in route.fallback_on else ()
+        attempt = Attempt(_request_for(model, request, choice), sum(serves(other, needs) for other in fallbacks))
         async with aclosing(generate(attempt)) as events:
             try:
-                if has_fallback and "unavailable" in route.fallback_on and not is_up(model):
+                if has_fallback and "unavailable" in route.fallback_on and not serves(model, ()):
                     raise Unavailable(f"no verifier of model {model!r} is up")  # saves tokenising the prompt for it
                 first_events = (
                     await _until_first_token(events, attempt, route) if has_fallback else [await anext(events)]
@@ -82,7 +87,7 @@ async def generate_with_fallbacks(
                 if attempt.refused:
                     raise
                 reason = _fallback_reason(error)
-                if index and isinstance(error, InvalidRequest):  # such as a prompt beyond the fallback's context
+                if index and isinstance(error, InvalidRequest):  # such as too long a prompt, or an unreadable image
                     reason = "unavailable"
                 elif reason not in route.fallback_on:
                     raise

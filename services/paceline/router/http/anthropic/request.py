@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 from pydantic import Field
 
-from paceline.router.chat.media import newest_index
+from paceline.router.chat.messages import refuse_chat_fields
 from paceline.router.http.anthropic.signatures import omitted_thinking
 from paceline.router.http.anthropic.tools import SUPPORTED_TYPES, TOOL_CHANGES, Located, add_tools
 from paceline.router.http.fields import NeutralValues, drop_neutral_fields
@@ -46,6 +46,8 @@ _RENAMED = {
 _TOOL_CHOICES = {"auto": "auto", "any": "required", "none": "none"}
 _DEFAULT_EFFORT = "high"
 _BUILT_IN_ENDINGS = ("_tool_use", "_tool_result", "_tool_listing")  # of the types of blocks
+_RESULT_PREFIXES = {"completed": "", "failed": "Error: ", "running": "Still running: "}  # by status
+_Effort = Literal["low", "medium", "high", "xhigh", "max"]
 
 
 class _Thinking(StrictBody):
@@ -67,9 +69,20 @@ class _Format(StrictBody):
 
 
 class _OutputConfig(StrictBody):
-    effort: Literal["low", "medium", "high", "xhigh", "max"] | None = None
+    effort: _Effort | None = None
     format: _Format | None = None
     task_budget: None = None
+
+
+class _TurnConfig(StrictBody):
+    effort: _Effort | None = None
+
+
+class _SystemOptions(StrictBody):
+    """Of a system message within the conversation."""
+
+    clear_at: Literal["next_user_message", "never"] | None = None
+    output_config: _TurnConfig | None = None
 
 
 class AnthropicBody(StrictBody):
@@ -114,7 +127,7 @@ def parse_count_request(body: Mapping[str, Any], field_filter: FieldFilter | Non
     if parsed.safeguards:
         field_filter.warnings.add("ignored_option", "safeguards", "No safeguard was run, so there is no verdict.")
     translation = Translation(_RENAMED, field_filter.warnings, SUPPORTED_TYPES)
-    tool_changes = _add_messages(translation, parsed)
+    tool_changes, turn_effort = _add_messages(translation, parsed)
     add_tools(translation.tools, parsed.tools or (), tool_changes, field_filter)
     chat = {name: value for name, value in rest.items() if name in CHAT_PASSTHROUGH}
     chat |= {"stop": parsed.stop_sequences, "reasoning_format": "separate"}
@@ -124,8 +137,9 @@ def parse_count_request(body: Mapping[str, Any], field_filter: FieldFilter | Non
     config = parsed.output_config or _OutputConfig()
     if (output_format := config.format or parsed.output_format) is not None:
         chat["response_format"] = {"type": "json_schema", "json_schema": {"schema": output_format.schema_}}
-    chat |= _thinking_fields(parsed.thinking, config.effort, chat.get("chat_template_kwargs") or {})
-    return replace(translation.parse(chat), has_default_effort=config.effort == _DEFAULT_EFFORT)
+    effort = turn_effort or config.effort
+    chat |= _thinking_fields(parsed.thinking, effort, chat.get("chat_template_kwargs") or {})
+    return replace(translation.parse(chat), has_default_effort=effort == _DEFAULT_EFFORT)
 
 
 def _ends_with_prefill(translation: Translation) -> bool:
@@ -164,22 +178,31 @@ def _thinking_fields(thinking: _Thinking | None, effort: str | None, template_kw
     return fields
 
 
-def _add_messages(translation: Translation, body: AnthropicBody) -> list[Located]:
-    """Add the conversation, and return its blocks that add or remove tools."""
-    tool_changes = []
+def _add_messages(translation: Translation, body: AnthropicBody) -> tuple[list[Located], str | None]:
+    """Add the conversation. Return its blocks that add or remove tools, and the last effort that it sets."""
+    tool_changes, effort = [], None
     if body.system:
         translation.add_message("system", role="system", content=_text_parts(body.system, "system"))
-    newest = newest_index([message.get("role") for message in body.messages])
+    last_user = max((index for index, message in enumerate(body.messages) if message.get("role") == "user"), default=0)
     for index, message in enumerate(body.messages):
-        path, role = f"messages.{index}", message.get("role")
+        path, role, content = f"messages.{index}", message.get("role"), message.get("content")
         if role not in ("user", "assistant", "system"):
             raise InvalidRequest(f"{path}.role", expected="user or assistant", got=role)
-        for field, block in _blocks(message.get("content"), f"{path}.content"):
+        refuse_chat_fields(message, path)
+        is_cleared = False
+        if role == "system":
+            options = validate(
+                _SystemOptions, {name: message.get(name) for name in _SystemOptions.model_fields}, f"{path}."
+            )
+            is_cleared = options.clear_at == "next_user_message" and index < last_user
+            if options.output_config is not None:
+                effort, content = options.output_config.effort or effort, content or []
+        for field, block in _blocks(content, f"{path}.content"):
             if block.get("type") in TOOL_CHANGES:
                 tool_changes.append((field, block))
-            else:
-                _add_block(translation, role, block, field, is_newest=index >= newest)
-    return tool_changes
+            elif not is_cleared:
+                _add_block(translation, role, block, field)
+    return tool_changes, effort
 
 
 def _blocks(content: object, field: str) -> list[Located]:
@@ -204,19 +227,25 @@ def _text(block: Mapping[str, Any], field: str) -> str:
     return parse_text(block.get("text"), f"{field}.text")
 
 
-def _add_block(translation: Translation, role: str, block: Mapping[str, Any], field: str, *, is_newest: bool) -> None:
+def _add_result(translation: Translation, block: Mapping[str, Any], field: str) -> None:
+    status = block.get("status") or ("failed" if block.get("is_error") else "completed")
+    if not isinstance(status, str) or status not in _RESULT_PREFIXES:
+        raise InvalidRequest(f"{field}.status", expected="running, completed or failed", got=status)
+    translation.enter("tool")
+    blocks = [inner for _, inner in _blocks(block.get("content") or "", f"{field}.content")]
+    text = _RESULT_PREFIXES[status] + "\n".join(translation.media.result_texts(blocks, f"{field}.content"))
+    translation.add_message(field, role="tool", tool_call_id=block.get("tool_use_id"), content=text)
+
+
+def _add_block(translation: Translation, role: str, block: Mapping[str, Any], field: str) -> None:
     """Add a block to the conversation. As in Anthropic's API, consecutive messages of one role are a single turn."""
     kind = block.get("type")
-    if isinstance(kind, str) and kind.endswith(_BUILT_IN_ENDINGS):  # the conversation began with another server
-        translation.warnings.add(
-            "omitted_content", field, "This block was left out, because its tool is not supported."
-        )
-        return
     if role == "user" and kind == "tool_result":
-        blocks = [inner for _, inner in _blocks(block.get("content") or "", f"{field}.content")]
-        parts = translation.media.result_texts(blocks, f"{field}.content")
-        text = ("Error: " if block.get("is_error") else "") + "\n".join(parts)
-        translation.add_message(field, role="tool", tool_call_id=block.get("tool_use_id"), content=text)
+        _add_result(translation, block, field)
+        return
+    translation.enter(role)
+    if isinstance(kind, str) and kind.endswith(_BUILT_IN_ENDINGS):
+        translation.media.omit_built_in(block, field)
         return
     continues = bool(translation.messages) and translation.messages[-1]["role"] == role
     message = translation.messages[-1] if continues else translation.add_message(field, role=role, content=[])
@@ -227,6 +256,6 @@ def _add_block(translation: Translation, role: str, block: Mapping[str, Any], fi
         thinking = block.get("thinking") or omitted_thinking(block.get("signature"), f"{field}.signature")
         message.setdefault("thinking_blocks", []).append({**block, "thinking": thinking})
     elif medium_of(block):
-        message["content"].append(translation.media.text(block, field, is_newest=is_newest))
+        message["content"].append(translation.media.text(block, field))
     else:
         message["content"].append(_text(block, field))

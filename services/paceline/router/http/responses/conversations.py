@@ -13,6 +13,7 @@ from typing import Any
 
 from paceline.config.router import RouterConfig
 from paceline.router.http.body import MAX_BODY_BYTES, MAX_BODY_BYTES_WITH_MEDIA
+from paceline.router.http.responses.history import Item, locate_items
 from paceline.router.http.responses.stores import MemoryStore, RedisStore, Store
 from paceline.router.request_warnings import Warnings
 from paceline.router.shared_state import redis_url
@@ -21,8 +22,6 @@ from paceline.runtime.http.large_json import dump_pieces
 from paceline.runtime.threads.offload import offload
 from paceline.types.errors import Described, InvalidRequest, NotFound, Overloaded, Unavailable, quoted
 from paceline.types.response_ids import RESPONSE_PREFIX, response_id_of_item, unique_response_prefix
-
-Item = Mapping[str, Any]
 
 _MAX_SHARE = 4  # one conversation may take this fraction of the memory
 _REMEDY = (
@@ -37,8 +36,7 @@ class Recalled:
 
     @property
     def items(self) -> list[Item]:
-        given = self.body.get("input") or []
-        return [*self.history, *([{"role": "user", "content": given}] if isinstance(given, str) else given)]
+        return list(locate_items(self.body.get("input"), self.history).values())
 
 
 class Conversations:
@@ -118,14 +116,19 @@ class Conversations:
         keys = list({_output_key(response_id_of_item(item_id)) for item_id in references.values()})
         outputs = list(filter(None, await self._read(tenant, keys)))
         known = await offload(tenant, partial(_items_by_id, outputs), num_bytes=sum(map(len, outputs)))
+        seen = {str(item.get("id")) for item in items if isinstance(item, dict) and not _is_reference(item)}
         items = items.copy()
         num_chars = 0
         for index, item_id in references.items():
             if item_id not in known:
                 raise self._miss(tenant, f"input.{index}.id", item_id, "item_not_found")
+            if item_id in seen:
+                problem = f"the input has the item {quoted(item_id)} more than once"
+                raise InvalidRequest(f"input.{index}.id", problem=problem, hint="send each item once")
+            seen.add(item_id)
             items[index], size = known[item_id]
             num_chars += size
-        if num_chars > MAX_BODY_BYTES:  # a small body could otherwise repeat a long item thousands of times
+        if num_chars > MAX_BODY_BYTES:  # a small body could otherwise stand for thousands of long items
             expected = f"references to at most {MAX_BODY_BYTES} characters"
             raise InvalidRequest("input", expected=expected, got=Described("more"))
         return items

@@ -6,7 +6,8 @@ from typing import Any, Literal
 
 from paceline.router.http.fields import NeutralValues, drop_neutral_fields
 from paceline.router.http.requests import CHAT_FIELDS, ParsedRequest
-from paceline.router.http.responses.items import add_input, locate_items, tool_lists
+from paceline.router.http.responses.history import locate_items
+from paceline.router.http.responses.items import add_input, drop_earlier_reasoning, tool_lists
 from paceline.router.http.responses.tools import SUPPORTED_TYPES, ResponseTools
 from paceline.router.http.translation import OUTPUT_FIELDS, Translation
 from paceline.router.http.unknown_fields import FieldFilter
@@ -108,7 +109,9 @@ def parse_response(
     chat["verbosity"] = parsed.text.verbosity if parsed.text else None
     reasoning = parsed.reasoning or _Reasoning()
     chat["reasoning_effort"] = reasoning.effort
-    if reasoning.context not in (None, "auto"):
+    if reasoning.context == "current_turn":
+        drop_earlier_reasoning(translation)
+    elif reasoning.context == "all_turns":
         message = "The chat template decides which earlier reasoning the model sees."
         field_filter.warnings.add("ignored_option", "reasoning.context", message)
     if _INCLUDE_LOGPROBS in (parsed.include or ()):
