@@ -242,7 +242,8 @@ async def test_budgets_the_audit_log_and_a_fallback_to_a_text_model(qwen, tmp_pa
             assert (await post("a", model="small")).status_code == 400
             await stack.aclose()
             await until(lambda: routes.models_up(served) == {"small"})
-            body = (await post("a")).json()
+            assert (await post("a")).status_code == 503  # its fallback cannot read the image
+            body = (await post("a", messages=as_request([*chat, ANSWER, user("Sure?")]))).json()
             assert (body["model"], warnings_of(body)) == ("small", [("omitted_content", "messages.0.content.0")])
 
 

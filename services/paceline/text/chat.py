@@ -7,6 +7,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from paceline.text.adaptation.adapter import Adapter, Unrenderable
+from paceline.text.adaptation.opening import NO_OPENING, split_opening
 from paceline.text.images.template import render_with_images
 from paceline.text.messages import Conversation, Message, message_text, text_parts
 from paceline.text.templates import CompiledTemplate, LimitExceeded
@@ -56,6 +57,7 @@ class ChatTemplate:
         self.image_placeholder = files.get(PLACEHOLDER_FILE, b"").decode(errors="replace")
         self._adapter = lru_cache(_MAX_ADAPTERS)(self._make_adapter)
         self._template: CompiledTemplate | None = None
+        self._opening = NO_OPENING
         self.source: str | None = None
         self._tool_template: CompiledTemplate | None = None  # differs only if the model has a separate tool template
         self.tool_format = JSON
@@ -65,9 +67,10 @@ class ChatTemplate:
             sources = chat_templates(files)
             source = sources.get(DEFAULT_TEMPLATE)
             if source:
-                self._template = self._tool_template = CompiledTemplate(source)
+                self._opening, body = split_opening(source)
+                self._template = self._tool_template = CompiledTemplate(body)
                 if with_tools := sources.get(TOOL_TEMPLATE):
-                    self._tool_template = CompiledTemplate(with_tools)
+                    self._tool_template = CompiledTemplate(split_opening(with_tools)[1])
                 self.source, self.tool_format = source, detect_format(with_tools or source)
         except Exception as error:  # noqa: BLE001 - compiling an untrusted template can raise anything
             self._unusable_reason = f"this model's chat template cannot be compiled ({short_message(error)})"
@@ -127,7 +130,7 @@ class ChatTemplate:
     def _make_adapter(self, tool_format: str, has_tools: bool, kwargs: str, closed: bool) -> Adapter:
         """Tools and variables select a template's branches, so each combination is probed separately."""
         render = partial(self._render, kwargs=json.loads(kwargs), closed=closed)
-        return Adapter(render, tool_format, has_tools=has_tools)
+        return Adapter(render, tool_format, has_tools=has_tools, closed=closed, opening=self._opening)
 
     def _render(self, messages: Conversation, tools: Tools | None, kwargs: Mapping[str, Any], closed: bool) -> str:
         template = self._template if tools is None else self._tool_template

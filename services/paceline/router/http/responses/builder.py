@@ -9,7 +9,7 @@ from paceline.router.http.text_event import NUMBER, TEXT, TextEvent
 from paceline.runtime.http.errors import error_body
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
 from paceline.types.requests import Chunk, Completed, StreamEvent
-from paceline.types.response_ids import CHAT_PREFIX, RESPONSE_PREFIX
+from paceline.types.response_ids import CHAT_PREFIX, CONTINUATION_SUFFIX, RESPONSE_PREFIX
 
 Keep = Callable[[Mapping[str, Any]], Awaitable[bool]]  # stores a response, or adds a warning and returns False
 
@@ -33,6 +33,7 @@ class ResponseBuilder:
     ) -> None:
         self._chat = chat
         self._id_prefix = id_prefix
+        self._item_suffix = CONTINUATION_SUFFIX if request.prompt_options.chat_ending == "continued" else ""
         self._keep = keep
         self._warnings = request.warnings
         self._namespaced_tools = request.namespaced_tools
@@ -219,7 +220,8 @@ class ResponseBuilder:
             self._emit(f"response.{kind}_{payload}.delta", **location, delta=call[payload])
 
     def _add_item(self, prefix: str, item: dict[str, Any]) -> dict[str, Any]:
-        item["id"] = f"{prefix}_{self._response['id'].removeprefix(RESPONSE_PREFIX)}_{len(self._output)}"
+        stem = self._response["id"].removeprefix(RESPONSE_PREFIX)
+        item["id"] = f"{prefix}_{stem}_{len(self._output)}{self._item_suffix}"
         self._output.append(item)
         self._emit("response.output_item.added", output_index=len(self._output) - 1, item=dict(item))
         return item
