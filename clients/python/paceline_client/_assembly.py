@@ -26,6 +26,7 @@ class OutputAssembler:
         self.started: Started | None = None  # From the first stream only.
         self.session_id = ""
         self.numerics_class = ""
+        self.model_digest = ""
         self.lease_epoch = 0
         self.class_changed = False
         self.lossy = False
@@ -67,6 +68,7 @@ class OutputAssembler:
             self.class_changed = True
         self.session_id = message.session_id
         self.numerics_class = message.numerics_class
+        self.model_digest = self.model_digest or message.model_digest
         self.lease_epoch = message.lease_epoch
 
     def add(self, message: generation_pb2.Tokens) -> Chunk | None:

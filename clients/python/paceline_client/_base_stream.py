@@ -15,6 +15,7 @@ from paceline_client._idempotency import Idempotency
 from paceline_client._resume import RequestState
 from paceline_client._types import Finish, Partial, SpeculationMetrics, Started, Usage
 from paceline_client._watchdog import MAX_SILENCE_S, CallLater, Watchdog
+from paceline_client.transport import MODEL_DIGEST_KEY
 
 _SILENT = RpcFailure(grpc.StatusCode.DEADLINE_EXCEEDED, f"the server sent nothing for {MAX_SILENCE_S:g} s")
 
@@ -109,10 +110,11 @@ class BaseStream:
         started = self.started
         if started is None:
             return (*self._metadata, *self._idempotency.metadata())
+        resuming = {MODEL_DIGEST_KEY: self._state.output.model_digest}
         # Keep a resumed request in its trace, unless the caller's own context already does.
-        if not started.traceparent or "traceparent" in dict(self._metadata):
-            return self._metadata
-        return (*self._metadata, ("traceparent", started.traceparent))
+        if "traceparent" not in dict(self._metadata):
+            resuming["traceparent"] = started.traceparent
+        return (*self._metadata, *((key, value) for key, value in resuming.items() if value))
 
     def _fail_over(self, failure: RpcFailure) -> float:
         """Drop the failed call and return the seconds to wait before the next one. Raises if there is no retry."""

@@ -11,6 +11,7 @@ MERGED_ROUNDS_KEY = "paceline-merged-rounds"  # Of the 0.4 SDK. Routers accept a
 KEEP_ALIVE_KEY = "paceline-keep-alive"
 IDEMPOTENCY_KEY = "paceline-idempotency-key"
 RETRY_NUMBER_KEY = "paceline-retry-number"
+MODEL_DIGEST_KEY = "paceline-model-digest"
 
 _ADDRESS = r"(?:ipv4|ipv6|unix):(?P<address>\S+?): "  # The last address that gRPC tried.
 _TEMPLATES: tuple[tuple[str, str], ...] = (

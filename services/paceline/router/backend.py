@@ -14,7 +14,7 @@ from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import TokenReader
 from paceline.types.errors import PacelineError, Unavailable
-from paceline.types.requests import UNRESTRICTED, Model, Quota, Request, StreamEvent
+from paceline.types.requests import UNRESTRICTED, Model, Quota, Request, Started, StreamEvent
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class Backend(Protocol):
     def longest_context(self) -> int:
         """Return the longest context of any model, which bounds a request before its model is known."""
 
-    def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
+    def token_reader(self, started: Started, prompt: Sequence[int]) -> TokenReader | None:
         """Return a detokenizer positioned after the prompt, or None if the model has no tokenizer."""
 
     async def tokenizer_model(self, request: Request) -> str:
@@ -42,7 +42,7 @@ class Backend(Protocol):
         Rules apply only if the request has messages.
         """
 
-    def codec(self, model: str) -> tuple[TextCodec | None, int]:
+    def codec(self, model: str, model_digest: str = "") -> tuple[TextCodec | None, int]:
         """Return the model's tokenizer, if any, and its context length. Raises NotFound."""
 
     def chat_format(self, model: str) -> ChatFormat:
@@ -118,14 +118,14 @@ class LazyBackend:
     def longest_context(self) -> int:
         return self._router.longest_context() if self._router else DEFAULT_CONTEXT_LENGTH
 
-    def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
-        return self._connected().token_reader(model, prompt)
+    def token_reader(self, started: Started, prompt: Sequence[int]) -> TokenReader | None:
+        return self._connected().token_reader(started, prompt)
 
     async def tokenizer_model(self, request: Request) -> str:
         return await self._connected().tokenizer_model(request)
 
-    def codec(self, model: str) -> tuple[TextCodec | None, int]:
-        return self._connected().codec(model)
+    def codec(self, model: str, model_digest: str = "") -> tuple[TextCodec | None, int]:
+        return self._connected().codec(model, model_digest)
 
     def chat_format(self, model: str) -> ChatFormat:
         return self._connected().chat_format(model)

@@ -108,6 +108,7 @@ def already_finished(spec: SessionSpec, model: VerifierInfo, finish: Finish) -> 
         session_id=spec.session_id,
         model=model.model_id,
         fingerprint=model.fingerprint,
+        model_digest=spec.model_digest,
         numerics_class=spec.numerics_class or model.numerics_class,
         prompt_tokens=spec.prompt,
         images=spec.images,

@@ -1,6 +1,7 @@
 """Serves one client request: grants it as a whole, then runs each choice on one model after another."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -12,7 +13,7 @@ from paceline.router.monitors import Monitors
 from paceline.router.prediction import count_usage, start_usage
 from paceline.router.preparation import Preparation, PreparationContext
 from paceline.router.rounds.sessions.session import Session
-from paceline.router.routes.fallback import Attempt, generate_with_fallbacks
+from paceline.router.routes.fallback import Attempt, Selection, generate_with_fallbacks
 from paceline.router.sessions import Sessions
 from paceline.router.spans import RequestSpan, RouterSpans
 from paceline.router.tenants.meter import ChoiceMeter, Meter
@@ -21,7 +22,7 @@ from paceline.runtime.threads.shares import RETRY_AFTER_S, Shares
 from paceline.speculation.prediction import PredictionUsage
 from paceline.telemetry import names
 from paceline.types.deadline import Deadline
-from paceline.types.errors import InvalidRequest, Overloaded, PacelineError
+from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, replaced_model_error
 from paceline.types.facts import RequestFact
 from paceline.types.messages import NO_TRACE
 from paceline.types.requests import Chunk, Completed, Request, Started, StreamEvent
@@ -53,6 +54,8 @@ class Generation:
         self._preparation = Preparation(context.preparation)
         self._clock = context.preparation.clock
         self._refused_models: set[str] = set()
+        self._selections: defaultdict[tuple[str, ...], Selection] = defaultdict(Selection)  # by a route's models
+        self._model_digests: dict[str, str] = {}  # by model id, of the first choice that started there
         self._openings = asyncio.Semaphore()
         self._last_opening_s = 0.0
         self._trace = NO_TRACE  # of the latest attempt; all share one trace
@@ -65,6 +68,7 @@ class Generation:
         return generate_with_fallbacks(
             request,
             routing,
+            self._selections[tuple(routing.models)],
             generate=partial(self._attempt, choice, deadline),
             serves=self._context.preparation.workers.serves,
         )
@@ -90,9 +94,10 @@ class Generation:
             await self._admit(choice, span, attempt, deadline)
             async with self._turn_to_open(request.tenant):
                 admitted_at = self._clock()
-                queue, session, turn, prediction = await self._submit(choice, span, arrived_at, deadline)
+                queue, session, turn, prediction = await self._submit(choice, span, attempt, arrived_at, deadline)
                 attempt.on_submitted()
                 first: StreamEvent | None = await queue.get()
+                self._keep_to_one_model(first)
                 context.metering.set_accepted(choice, True)
                 span.session_opened(0.0 if session is None else session.queue_time.held_s)
             while not choice.completed:
@@ -127,6 +132,12 @@ class Generation:
                 choice.earlier_queue_s += fact.queue_s
             choice.cached_tokens = 0 if session is None else session.stats.cached
             self._end_attempt(choice, span, queue, arrived_at)
+
+    def _keep_to_one_model(self, first: StreamEvent | None) -> None:
+        """Choices open in turn, so later ones are placed by the first's digest. Only after a failure can two race."""
+        assert isinstance(first, Started), first
+        if self._model_digests.setdefault(first.model, first.model_digest) != first.model_digest:
+            raise replaced_model_error(first.model)
 
     def _end_attempt(self, choice: ChoiceMeter, span: RequestSpan, queue: EventQueue | None, arrived_at: float) -> None:
         context, fact = self._context, choice.fact
@@ -205,7 +216,7 @@ class Generation:
             self._meter.when_closed(partial(self._context.image_memory.release, request.tenant, num_bytes))
 
     async def _submit(
-        self, choice: ChoiceMeter, span: RequestSpan, arrived_at: float, deadline: Deadline
+        self, choice: ChoiceMeter, span: RequestSpan, attempt: Attempt, arrived_at: float, deadline: Deadline
     ) -> tuple[EventQueue, Session | None, ChatTurn, PredictionUsage | None]:
         context, fact = self._context, choice.fact
         span.begin_phase(names.TOKENIZE)
@@ -217,6 +228,8 @@ class Generation:
             progress_timeout_s=deadline.progress_timeout_s,
             trace=fact.trace if fact.trace.is_sampled else NO_TRACE,
             arrived_at=arrived_at,
+            model_digest=self._model_digests.get(prompt.model.model_id, spec.model_digest),
+            joins_output=attempt.joins_output,
         )
         turn = prompt.turn
         if prompt.codec is not None:

@@ -169,7 +169,8 @@ class Preparation:
         if request.images and context.workers.takes_images(model.model_id):
             options[IMAGES] = len(request.images)
         if options:
-            model = context.workers.resolve(model.model_id, options)  # its context may be shorter than other engines'
+            # Its context may be shorter than other engines'.
+            model = context.workers.resolve(model.model_id, options, model.model_digest)
             codec = context.codecs(model.codec_fingerprint)
         image_notes = self._image_notes(request, model)
         check_prompt_options(request, model, codec)

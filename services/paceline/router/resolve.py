@@ -52,7 +52,7 @@ def resolve_model(request: Request, workers: Workers, usable: Callable[[], Itera
             listed = ", ".join(dict.fromkeys((*sorted(permitted), *aliases))) or "it has none"
             raise NotFound(f"model: expected one that this tenant may use ({listed}), got {quoted(requested)}")
     try:
-        return workers.resolve(name)
+        return workers.resolve(name, model_digest=workers.resumed_model_digest(request.resume))
     except NotFound:
         if request.route is None and permitted is None:
             raise unknown_model(name, usable()) from None
@@ -177,6 +177,7 @@ def resolve(
         lease_epoch=resume.lease_epoch if resume else 0,
         retry_number=request.retry_number,
         numerics_class=resume.numerics_class if resume else "",
+        model_digest=workers.resumed_model_digest(resume),
         request_id=request.request_id,
         tenant=request.tenant,
         domain=request.domain,

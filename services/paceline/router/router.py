@@ -56,7 +56,7 @@ from paceline.types.errors import (
     Unavailable,
 )
 from paceline.types.facts import RequestFact
-from paceline.types.requests import EACH_ROUND, UNRESTRICTED, Chunk, Event, Model, Quota, Request, StreamEvent
+from paceline.types.requests import EACH_ROUND, UNRESTRICTED, Chunk, Event, Model, Quota, Request, Started, StreamEvent
 from paceline.types.workers import Side
 
 CONNECT_TIMEOUT_S = 10.0
@@ -310,9 +310,9 @@ class Router:
             meter.interrupt(Leaving(_SHUTTING_DOWN))
         return generation
 
-    def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
+    def token_reader(self, started: Started, prompt: Sequence[int]) -> TokenReader | None:
         try:
-            codec = self._driver.codecs.get(self._workers.resolve(model).codec_fingerprint)
+            codec, _ = self.codec(started.model, started.model_digest)
         except NotFound:  # its last verifier has just left
             return None
         return codec.detokenizer(prompt, special=True) if codec else None
@@ -321,8 +321,8 @@ class Router:
         request = self._without_alias(request)
         return request.model if self._routes is None else await self._routes.tokenizer_model(request)
 
-    def codec(self, model: str) -> tuple[TextCodec | None, int]:
-        info = self._workers.resolve(model)
+    def codec(self, model: str, model_digest: str = "") -> tuple[TextCodec | None, int]:
+        info = self._workers.resolve(model, model_digest=model_digest)
         return self._driver.codecs.get(info.codec_fingerprint), info.context_length
 
     def chat_format(self, model: str) -> ChatFormat:

@@ -253,6 +253,13 @@ def is_draining_refusal(error: PacelineError) -> bool:
     return isinstance(error, Overloaded) and _DRAINING in str(error)
 
 
+def replaced_model_error(model_id: str) -> Unavailable:
+    return Unavailable(
+        f"model {model_id!r} is now served only with other weights or another tokenizer than this response began with; "
+        "send the request again"
+    )
+
+
 def isolated_failure_error(output_len: int, workers: int) -> InvalidRequest:
     """Build the error for a request whose steps fail even when it runs alone."""
     verifiers = "1 verifier" if workers == 1 else f"{workers} verifiers"

@@ -136,6 +136,7 @@ class Resume:
     lease_epoch: int
     session_id: str
     images: tuple[tuple[int, int], ...] = ()  # the index in ``Request.images`` and the first position of each
+    model_digest: str = ""  # see ``VerifierInfo``; a client need not send it
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,6 +269,7 @@ class Started:
     traceparent: str = ""  # W3C context of the request's span, if it is sampled
     images: tuple[PromptImage, ...] = ()
     omitted_images: tuple[OmittedImage, ...] = ()
+    model_digest: str = ""  # see ``VerifierInfo``
 
 
 @static_frozen_dataclass(frozen=True, slots=True)

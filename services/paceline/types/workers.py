@@ -82,6 +82,11 @@ class VerifierInfo:
     images: ImageSupport | None = None
     text_only_reason: str = TEXT_ONLY  # if it takes no images
 
+    @property
+    def model_digest(self) -> str:
+        """Identifies its weights and tokenizer, which may be replaced while the model keeps its id."""
+        return f"{self.fingerprint}.{self.tokenizer_fingerprint}"
+
     def supports(self, options: Collection[str]) -> bool:
         return self.capabilities.supports(options) and (self.images is not None or IMAGES not in options)
 

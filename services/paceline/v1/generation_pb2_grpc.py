@@ -57,6 +57,10 @@ class GenerationServiceServicer:
         If the stream breaks before `Completed`, call again with `resume`. Status UNAVAILABLE with the trailing metadata
         `paceline-retry-after-ms: 0` means that this router is shutting down, and the client should resume immediately.
 
+        With `resume`, send `Started.model_digest` as the metadata `paceline-model-digest`. The completion continues only
+        with those weights and that tokenizer. Without it, a router that does not know the numerics class
+        continues only in that class.
+
         If it breaks before `Started`, repeat the request. To be charged only once, send the metadata
         `paceline-idempotency-key` (16 to 128 random letters, digits, `_` or `-`, new for each request) with every call, and
         `paceline-retry-number` (1, 2, ...) with each repetition. The key determines the session id and the default seed.

@@ -123,6 +123,7 @@ class Scripted(ABC):
 class VerifierScript:
     step_s: float = 0.002
     model_id: str = "scripted"
+    fingerprint: str = "f" * 64
     numerics_class: str = "class-a"
     max_sessions: int = 256
     silent: bool = False  # accepts rounds and never responds
@@ -153,7 +154,7 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
             limits=common.WorkerLimits(max_sessions=self.script.max_sessions, max_draft_tokens=32),
             model=common.ModelDescription(
                 model_id=self.script.model_id,
-                fingerprint="f" * 64,
+                fingerprint=self.script.fingerprint,
                 numerics_class=self.script.numerics_class,
                 vocab_size=VOCAB,
                 context_length=self.script.context_length,

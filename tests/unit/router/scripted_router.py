@@ -115,13 +115,13 @@ class ScriptedRouter:
     def models(self, tenant: str = "", quota: object = None) -> Sequence[Model]:
         return self.served
 
-    def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader:
+    def token_reader(self, started: Started, prompt: Sequence[int]) -> TokenReader:
         return _Names()
 
     async def tokenizer_model(self, request: Request) -> str:
         return request.model
 
-    def codec(self, model: str) -> tuple[TextCodec | None, int]:
+    def codec(self, model: str, model_digest: str = "") -> tuple[TextCodec | None, int]:
         return TextCodec(fake_tokenizer_files()), MODEL.context_length
 
     def chat_format(self, model: str) -> ChatFormat:

@@ -7,7 +7,14 @@ from dataclasses import replace
 from functools import partial
 
 import grpc
-from paceline_client.transport import GATHER_KEY, IDEMPOTENCY_KEY, KEEP_ALIVE_KEY, RETRY_NUMBER_KEY, ROUNDS_KEY
+from paceline_client.transport import (
+    GATHER_KEY,
+    IDEMPOTENCY_KEY,
+    KEEP_ALIVE_KEY,
+    MODEL_DIGEST_KEY,
+    RETRY_NUMBER_KEY,
+    ROUNDS_KEY,
+)
 
 from paceline.router.backend import Backend
 from paceline.router.grpc.chat import client_error
@@ -90,7 +97,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
 
     def _token_texts(self, request: Request, started: Started) -> TokenTexts | None:
         try:
-            codec, _ = self._backend.codec(started.model)
+            codec, _ = self._backend.codec(started.model, started.model_digest)
         except NotFound:  # its last verifier has just left
             return None
         if codec is None:
@@ -126,6 +133,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
             delivery=_delivery(headers),
             idempotency_key=idempotency_key,
             retry_number=retry_number,
+            resume=request.resume and replace(request.resume, model_digest=headers.get(MODEL_DIGEST_KEY, "")),
         )
         return request, meter
 

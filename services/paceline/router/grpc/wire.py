@@ -235,6 +235,7 @@ def _started(event: Started) -> generation.Started:
         seed=event.seed,
         lease_epoch=event.lease_epoch,
         fingerprint=event.fingerprint,
+        model_digest=event.model_digest,
         class_changed=event.class_changed,
         route=None if event.route is None else generation.Route(**asdict(event.route)),
         traceparent=event.traceparent,

@@ -22,7 +22,7 @@ _FINISH_REASONS = {FinishReason.STOP: "stop", FinishReason.LENGTH: "length"}
 _FINGERPRINT_CHARS = 16
 _CONFIDENCE_DIGITS = 4  # confidences are only estimates
 
-ReaderFactory = Callable[[str, Sequence[int]], TokenReader | None]  # takes a model and the preceding tokens
+ReaderFactory = Callable[[Started, Sequence[int]], TokenReader | None]  # also takes the preceding tokens
 
 
 @dataclass(slots=True)
@@ -205,9 +205,9 @@ class CompletionBuilder:
         if request.return_prompt_logprobs:
             choice.prompt_cursor = self._cursor(choice, ())
         if request.echo:
-            choice.echo_reader = self._make_reader(started.model, ())
+            choice.echo_reader = self._make_reader(started, ())
         if request.include_provenance:
-            choice.provenance_reader = self._make_reader(started.model, started.prompt_tokens)
+            choice.provenance_reader = self._make_reader(started, started.prompt_tokens)
 
     def _full_content(self, choice: _Choice) -> dict[str, Any]:
         if self._is_chat:
@@ -276,7 +276,7 @@ class CompletionBuilder:
 
     def _cursor(self, choice: _Choice, context: Sequence[int]) -> TokenCursor:
         return TokenCursor(
-            self._make_reader(choice.started.model, context),
+            self._make_reader(choice.started, context),
             as_ids=self._request.tokens_as_ids,
             skips_special=self._request.sampling.skip_special_tokens is not False,
         )

@@ -41,7 +41,7 @@ class Holding:
 
     def submit(self, session: Session, ticket: Ticket, now: float) -> None:
         model = session.model.model_id
-        verifiers = self._state.workers.serving(model, session.max_seq_len, session.required_options)
+        verifiers = self._verifiers.serving(session)
         if not verifiers and not session.spec.lease_epoch:  # it fails at once, but a resume has a grace period
             self._start(session, now, "")
             return
@@ -109,6 +109,8 @@ class Holding:
             elif now >= (served_at := self._served_at[session.model.model_id]) + self._state.policy.grace_s:
                 session.attempts.begin_grace(served_at)
                 self._start(self.remove(session.session_id), now, "")  # it fails, so that a route can fall back
+            elif self._verifiers.is_replaced(session):  # no room will come for it
+                self._start(self.remove(session.session_id), now, "")
         for model in self._served_at:
             self._start_on(model, workers.serving(model), now)
         self._queue.refuse_overdue(now)

@@ -7,7 +7,8 @@
     draining   it reports that it is draining   no               move between rounds, once opened elsewhere in class
     down       connection lost                  no               reopen elsewhere, or wait for a verifier
 
-A session considers only the verifiers whose capabilities cover its options, as if the others did not exist.
+A session considers only the verifiers whose capabilities cover its options, as if the others did not exist. Once its
+response has begun, they must also have the same weights and tokenizer.
 If all other verifiers refuse a session, it keeps running on the draining one.
 
 Verdicts have only the request's time limit, because a long step does not imply an unhealthy verifier. Instead,
@@ -38,6 +39,7 @@ from paceline.types.errors import (
     Unavailable,
     is_draining_refusal,
     isolated_failure_error,
+    replaced_model_error,
 )
 from paceline.types.facts import DRAINING, VerifierChange
 from paceline.types.requests import Started
@@ -155,12 +157,23 @@ class VerifierPlacement:
                 num_tokens = min(num_tokens, other.verifier.expected_cached_tokens)
         return num_tokens
 
+    def serving(self, session: Session) -> list[KnownVerifier]:
+        """Return the verifiers that could run the session, ignoring capacity."""
+        model_id = session.model.model_id
+        return self._state.workers.serving(model_id, session.max_seq_len, session.required_options, session.may_run_on)
+
+    def is_replaced(self, session: Session) -> bool:
+        """Whether the session's model is served, but only with other weights or another tokenizer."""
+        verifiers = self._state.workers.serving(session.model.model_id, options=session.required_options)
+        return bool(verifiers) and not any(session.may_run_on(verifier.info) for verifier in verifiers)
+
     def candidates(self, session: Session, now: float) -> list[KnownVerifier]:
         return self._state.workers.available_verifiers(
             session.model.model_id,
             session.numerics_class,
             session.max_seq_len,
             options=session.required_options,
+            accepts=session.may_run_on,
             exclude=session.attempts.refused_by | session.attempts.failed_on,
             suspect_since=now - self._state.policy.heartbeat_timeout_s,
         )
@@ -220,6 +233,7 @@ class VerifierPlacement:
             session_id=spec.session_id,
             model=info.model_id,
             fingerprint=info.fingerprint,
+            model_digest=info.model_digest,
             numerics_class=info.numerics_class,
             prompt_tokens=spec.prompt,
             seed=spec.sampling.seed,
@@ -250,19 +264,22 @@ class VerifierPlacement:
     def _fatal_error(self, session: Session) -> PacelineError | None:
         """Return the error that ends a session which must not be reopened even given capacity, or None."""
         failed = session.attempts.failed_on
-        has_other = self._state.workers.has_other_verifier(
-            session.model.model_id, session.numerics_class, session.max_seq_len, session.required_options, failed
-        )
-        if failed and (len(failed) >= MAX_FAILED_VERIFIERS or not has_other):
+        if failed and (len(failed) >= MAX_FAILED_VERIFIERS or not self._has_untried_verifier(session)):
             return isolated_failure_error(session.output_len, len(failed))
         if session.attempts.num_reopens >= MAX_REOPENS:
             return session.attempts.error or Unavailable(f"the session made no progress in {MAX_REOPENS} attempts")
         return None
 
+    def _has_untried_verifier(self, session: Session) -> bool:
+        serving = self.serving(session)
+        same_class = [verifier for verifier in serving if verifier.info.numerics_class == session.numerics_class]
+        return any(verifier.address not in session.attempts.failed_on for verifier in same_class or serving)
+
     def _on_no_verifier(self, session: Session, now: float) -> None:
         """Retry or fail. A running request waits until it expires, or for ``grace_s`` if no verifier is up."""
         model_id, options = session.model.model_id, session.required_options
-        model_is_up = self._state.workers.serves(model_id, options)
+        is_replaced = self.is_replaced(session)
+        model_is_up = self._state.workers.serves(model_id, options) and not is_replaced
         ticket = session.ticket
         running = session.has_begun
         error = session.attempts.error
@@ -277,7 +294,9 @@ class VerifierPlacement:
         )
         fail_fast = not (running or waits_for_capacity) and (error is None or isinstance(error, Overloaded))
         if fail_fast or now >= grace_ends_at:
-            if error is not None and is_draining_refusal(error):  # as after its announcement, which may come later
+            if is_replaced:
+                error = replaced_model_error(model_id)
+            elif error is not None and is_draining_refusal(error):  # as after its announcement, which may come later
                 error = Unavailable(DRAINING)
             condition = "has free capacity" if model_is_up else "is up"
             capable = f" that supports {' and '.join(options)}" if options else ""

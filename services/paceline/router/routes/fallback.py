@@ -2,8 +2,8 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator
-from contextlib import aclosing
-from dataclasses import dataclass, replace
+from contextlib import AsyncExitStack, aclosing
+from dataclasses import dataclass, field, replace
 
 from paceline.router.routes.schema import Route
 from paceline.router.routes.table import Routing
@@ -28,9 +28,19 @@ class Attempt:
     num_fallbacks: int = 0  # models that are up and can read it, and would be tried if this one were overloaded
     refused: bool = False  # by the tenant's limits or the router's queue, which all models share
     on_submitted: Callable[[], None] = lambda: None  # from then on, it waits only for the model
+    joins_output: bool = False  # see ``SessionSpec``
+
+
+@dataclass(slots=True)
+class Selection:
+    """Which of a route's models answers the choices of one client request."""
+
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    failed: tuple[FailedModel, ...] | None = None  # the models before it; None until one has answered
 
 
 Generate = Callable[[Attempt], AsyncGenerator[StreamEvent]]
+Serves = Callable[[str, Collection[str]], bool]  # as ``Workers.serves``
 
 
 class _FirstTokenTimeout(DeadlineExceeded):
@@ -58,17 +68,37 @@ def _request_for(model: str, request: Request, choice: RouteChoice) -> Request:
 async def generate_with_fallbacks(
     request: Request,
     routing: Routing,
+    selection: Selection,
     *,
     generate: Generate,
-    serves: Callable[[str, Collection[str]], bool],
+    serves: Serves,
 ) -> AsyncGenerator[StreamEvent]:
     """Yield the events of the first model that answers. If none does, raise the error of the first one.
 
     While a fallback remains, ``Started`` is held back until the first token, so a client only ever sees one model.
-
-    Args:
-        serves: As ``Workers.serves``.
+    For the same reason, only one choice tries the models, and the others follow it.
     """
+    if len(routing.models) == 1:  # there is nothing to wait for
+        selection = Selection()
+    first_events: list[StreamEvent] = []
+    async with selection.lock:
+        if selection.failed is None:
+            selection.failed, first_events, events = await _first_answer(request, routing, generate, serves)
+        else:
+            model = routing.models[len(selection.failed)]
+            following = _request_for(model, request, replace(routing.choice, failed=selection.failed))
+            events = generate(Attempt(following, joins_output=True))
+    async with aclosing(events):
+        for event in first_events:
+            yield event
+        async for event in events:
+            yield event
+
+
+async def _first_answer(
+    request: Request, routing: Routing, generate: Generate, serves: Serves
+) -> tuple[tuple[FailedModel, ...], list[StreamEvent], AsyncGenerator[StreamEvent]]:
+    """Return the models that failed, the first events of the one that answered, and its open generator."""
     choice, route, models = routing
     needs = [IMAGES] if any(image.refused_as for image in request.images) else []
     first_error: PacelineError | None = None
@@ -76,7 +106,8 @@ async def generate_with_fallbacks(
         has_fallback = index + 1 < len(models)
         fallbacks = models[index + 1 :] if "overloaded" in route.fallback_on else ()
         attempt = Attempt(_request_for(model, request, choice), sum(serves(other, needs) for other in fallbacks))
-        async with aclosing(generate(attempt)) as events:
+        async with AsyncExitStack() as stack:
+            events = await stack.enter_async_context(aclosing(generate(attempt)))
             try:
                 if has_fallback and "unavailable" in route.fallback_on and not serves(model, ()):
                     raise Unavailable(f"no verifier of model {model!r} is up")  # saves tokenising the prompt for it
@@ -97,11 +128,8 @@ async def generate_with_fallbacks(
                     first_error = error  # unlike a timeout, this tells the client to retry
                 choice = replace(choice, failed=(*choice.failed, FailedModel(model, reason)))
                 continue
-            for event in first_events:
-                yield event
-            async for event in events:
-                yield event
-            return
+            stack.pop_all()
+            return choice.failed, first_events, events
     assert first_error is not None, "there is at least one model"
     raise first_error
 

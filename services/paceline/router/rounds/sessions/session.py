@@ -75,6 +75,8 @@ class SessionSpec:
     retry_number: int = 0  # earlier calls that may have opened this session, at epochs that the client never saw
     images: tuple[PromptImage, ...] = ()  # in the order of the prompt
     omitted_images: tuple[OmittedImage, ...] = ()
+    model_digest: str = ""  # of the model that began the response, on a resume or after another choice
+    joins_output: bool = False  # another choice has output, so it waits for capacity instead of being refused
 
     @property
     def image_spans(self) -> tuple[ImageSpan, ...]:
@@ -113,6 +115,7 @@ class Session:
             self.required_options[IMAGES] = len(spec.images)
         self.model = model  # from its current verifier, or from a candidate before placement
         self.numerics_class = spec.numerics_class  # pinned by the first verifier; empty until then
+        self.model_digest = spec.model_digest  # likewise
         self.tokens = [*spec.prompt, *spec.committed]
         self._digest = PrefixDigest()
         self.prefix_hashes = prefix_hashes(spec.cache_scope, spec.cache_prompt)
@@ -152,7 +155,18 @@ class Session:
     @property
     def has_begun(self) -> bool:
         """Whether refusing it would waste its response. A ticket knows more: the other choices, and the receipts."""
-        return self.started or (self.spec.lease_epoch > 0 if self.ticket is None else self.ticket.has_begun)
+        if self.started or self.spec.joins_output:
+            return True
+        return self.spec.lease_epoch > 0 if self.ticket is None else self.ticket.has_begun
+
+    def may_run_on(self, verifier: VerifierInfo) -> bool:
+        """Whether the verifier has the model that began the response, and reads the prompt as it was written."""
+        if self.model_digest and verifier.model_digest != self.model_digest:
+            return False
+        if self.numerics_class and not self.model_digest:  # all that is known of a resumed output's weights
+            return verifier.numerics_class == self.numerics_class
+        has_same_codec = verifier.codec_fingerprint == self.model.codec_fingerprint
+        return bool(self.numerics_class) or has_same_codec or verifier.model_digest == self.model.model_digest
 
     @property
     def deadline(self) -> Deadline:
@@ -193,6 +207,7 @@ class Session:
     def start_on(self, verifier: VerifierInfo) -> None:
         self.model = verifier
         self.numerics_class = verifier.numerics_class
+        self.model_digest = verifier.model_digest
         self.started = True
         self.rounds_on_verifier = 0
         self.slot.follow(None)

@@ -1,7 +1,7 @@
 """The router's table of workers, and load balancing of sessions across those that are up and not draining."""
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from paceline.placement.load import Prefill, VerifierLoad
@@ -13,11 +13,18 @@ from paceline.speculation.processors import may_draft_ahead
 from paceline.types.capabilities import IMAGES, NATIVE
 from paceline.types.errors import NotFound, quoted
 from paceline.types.messages import HEAD, StepReport
-from paceline.types.requests import Model
+from paceline.types.requests import Model, Resume
 from paceline.types.workers import AUTO, CacheTier, DrafterInfo, DraftInfo, Side, UnusedDrafter, VerifierInfo
 
 MAX_DEPARTED_MODELS = 64
+MAX_NUMERICS_CLASSES = 1024
 NO_OPTIONS: Mapping[str, object] = {}
+
+Accepts = Callable[[VerifierInfo], bool]
+
+
+def _accept_any(_: VerifierInfo) -> bool:
+    return True
 
 
 @dataclass(slots=True)
@@ -123,6 +130,7 @@ class Workers:
         self.draft_workers: dict[str, KnownDraftWorker] = {}
         self.membership = Membership()
         self._departed: dict[str, KnownVerifier] = {}  # the last verifier forgotten, by model
+        self._model_digests: dict[str, str] = {}  # by numerics class, of present and earlier verifiers
         self._draft_deadline_s = draft_deadline_s or DEADLINE_SLACK_S
         self._breaker_max_s = breaker_max_s
         self._shared: dict[tuple[str, str], bool] = {}  # caches ``share_processor`` until the workers change
@@ -136,6 +144,13 @@ class Workers:
         """Register a connected verifier. ``router_id`` identifies the connection."""
         self.verifiers[address] = KnownVerifier(address, info, router_id, last_seen_at=now)
         self._shared.clear()
+        self._model_digests[info.numerics_class] = info.model_digest
+        if len(self._model_digests) > MAX_NUMERICS_CLASSES:
+            del self._model_digests[next(iter(self._model_digests))]
+
+    def resumed_model_digest(self, resume: Resume | None) -> str:
+        """Return the digest of the model that began an output, or an empty string if it is not known."""
+        return "" if resume is None else resume.model_digest or self._model_digests.get(resume.numerics_class, "")
 
     def draft_worker_up(self, address: str, info: DraftInfo, router_id: str) -> None:
         """Register a connected draft worker. Its circuit breaker survives reconnects."""
@@ -191,6 +206,7 @@ class Workers:
         max_seq_len: int,
         *,
         options: Collection[str] = (),
+        accepts: Accepts = _accept_any,
         exclude: Collection[str] = (),
         suspect_since: float = -math.inf,
     ) -> list[KnownVerifier]:
@@ -200,10 +216,11 @@ class Workers:
             numerics_class: the class to stay in while any verifier of it is serving; empty accepts any.
             max_seq_len: the length that the session may grow to.
             options: the session's options that not every engine supports.
+            accepts: whether a verifier has the session's weights and tokenizer.
             exclude: addresses of verifiers that refused or failed the session.
             suspect_since: verifiers not heard from after this time are a last resort.
         """
-        serving = self.serving(model_id, max_seq_len, options)
+        serving = self.serving(model_id, max_seq_len, options, accepts)
         available = [verifier for verifier in serving if verifier.has_capacity and verifier.address not in exclude]
         same_class = [verifier for verifier in available if numerics_class in {"", verifier.info.numerics_class}]
         if not same_class and any(verifier.info.numerics_class == numerics_class for verifier in serving):
@@ -214,14 +231,6 @@ class Workers:
 
         least = min(map(trouble, same_class or available), default=None)
         return [verifier for verifier in same_class or available if trouble(verifier) == least]
-
-    def has_other_verifier(
-        self, model_id: str, numerics_class: str, max_seq_len: int, options: Collection[str], exclude: set[str]
-    ) -> bool:
-        """Return whether a serving verifier outside ``exclude`` could run the session, ignoring capacity."""
-        serving = self.serving(model_id, max_seq_len, options)
-        same_class = [verifier for verifier in serving if verifier.info.numerics_class == numerics_class]
-        return any(verifier.address not in exclude for verifier in same_class or serving)
 
     def select_drafter(
         self,
@@ -276,9 +285,14 @@ class Workers:
         """Return whether every verifier to which a session of the model could move supports the option."""
         return all(verifier.info.capabilities.supports([option]) for verifier in self.serving(model_id))
 
-    def serving(self, model_id: str, max_seq_len: int = 0, options: Collection[str] = ()) -> list[KnownVerifier]:
-        verifiers = self._known(model_id, options)
-        return [verifier for verifier in verifiers if verifier.serving and max_seq_len <= verifier.info.context_length]
+    def serving(
+        self, model_id: str, max_seq_len: int = 0, options: Collection[str] = (), accepts: Accepts = _accept_any
+    ) -> list[KnownVerifier]:
+        return [
+            verifier
+            for verifier in self._known(model_id, options)
+            if verifier.serving and max_seq_len <= verifier.info.context_length and accepts(verifier.info)
+        ]
 
     def _known(self, model_id: str, options: Collection[str] = ()) -> list[KnownVerifier]:
         """Return the model's verifiers that support the options, including those that are down but still members."""
@@ -305,10 +319,10 @@ class Workers:
         """Return whether the model has, or has had, a verifier."""
         return bool(self._known(model_id)) or model_id in self._departed
 
-    def resolve(self, name: str, options: Mapping[str, object] = NO_OPTIONS) -> VerifierInfo:
+    def resolve(self, name: str, options: Mapping[str, object] = NO_OPTIONS, model_digest: str = "") -> VerifierInfo:
         """Look up a model by name, as a verifier that supports the options describes it.
 
-        An empty name selects the only model.
+        An empty name selects the only model. A verifier with ``model_digest`` is preferred.
 
         Raises:
             NotFound: the name is unknown, or it is empty and there is not exactly one model.
@@ -323,7 +337,7 @@ class Workers:
         verifiers = self._known(name)
         if verifiers and not self._known(name, options):
             verifiers[0].info.capabilities.require_options(options)
-        return self._best_verifier(name, options).info
+        return self._best_verifier(name, options, model_digest).info
 
     def drafters(self, info: VerifierInfo) -> tuple[str, ...]:
         heads = {HEAD for verifier in self._known(info.model_id) if verifier.info.head is not None}
@@ -337,11 +351,17 @@ class Workers:
         targets = (verifier.info for verifier in self.verifiers.values() if verifier.up)
         return tuple(dict.fromkeys(unused for info in targets for unused in worker.info.unused(default, info)))
 
-    def _best_verifier(self, name: str, options: Collection[str] = ()) -> KnownVerifier:
-        return min(
-            self._known(name, options) or [self._departed[name]],
-            key=lambda verifier: (not verifier.serving, -verifier.info.context_length),
-        )
+    def _best_verifier(self, name: str, options: Collection[str] = (), model_digest: str = "") -> KnownVerifier:
+        verifiers = self._known(name, options) or [self._departed[name]]
+        # A prompt can run only on the codec that wrote it. While a rollout changes that, both must get requests.
+        has_one_codec = len({verifier.info.codec_fingerprint for verifier in verifiers}) == 1
+
+        def preference(verifier: KnownVerifier) -> tuple[int, ...]:
+            is_other_model = bool(model_digest) and verifier.info.model_digest != model_digest
+            load = 0 if has_one_codec else len(verifier.sessions)
+            return is_other_model, not verifier.serving, -verifier.info.context_length, load
+
+        return min(verifiers, key=preference)
 
     def _model(self, name: str) -> Model:
         info = self._best_verifier(name).info
