@@ -68,7 +68,6 @@ def check_round_spans(spans: list[ReceivedSpan], request: ReceivedSpan, response
     joined = {
         key: [value for span in rounds for value in span.attributes[key]]
         for key in (
-            names.COMMITTED_IDS,
             names.COMMITTED_POSITIONS,
             names.COMMITTED_SOURCES,
             names.COMMITTED_MODEL_IDS,
@@ -76,7 +75,7 @@ def check_round_spans(spans: list[ReceivedSpan], request: ReceivedSpan, response
         )
     }
     tokens = response.tokens
-    assert joined[names.COMMITTED_IDS] == list(response.token_ids)
+    assert not any(names.COMMITTED_IDS in span.attributes or names.DECODE_IDS in span.attributes for span in spans)
     assert joined[names.COMMITTED_POSITIONS] == list(range(40))
     assert joined[names.COMMITTED_SOURCES] == [token.source.value for token in tokens]
     assert joined[names.COMMITTED_VERIFIER_IDS] == [token.verifier_model_id for token in tokens]

@@ -231,8 +231,8 @@ class RouterConfig(ServiceConfig):
     only that path (`within`), or nowhere (`none`)."""
     audit: AuditConfig = AuditConfig()
     content: ContentPolicy = "ids"
-    """How the audit log and traces record prompts and completions. With `hashes` they cannot be read or replayed,
-    and the Responses API stores none."""
+    """How the audit log records prompts and completions. With `hashes` they cannot be read or replayed, and the
+    Responses API stores none. Traces have words and token ids only with `text`."""
     tenant_content: dict[str, ContentPolicy] = Field({})
     """Per-tenant overrides of `content`."""
     guardrails_file: str = ""

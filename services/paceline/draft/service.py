@@ -286,7 +286,7 @@ def _run_record(batch: DrafterBatch, outcome: BatchOutcome | None, start_ns: int
         start_ns=start_ns,
         end_ns=time.time_ns(),
         parts=tuple(map(_part, batch.pending, lengths)),
-        error=repr(error) if error else "",
+        error=type(error).__name__ if error else "",
         ahead=batch.ahead is not None,
         num_nodes=ahead.num_nodes,
         num_branches=ahead.num_branches,

@@ -2,7 +2,7 @@
 
 A worker stores each new completion under digests of its prompt and of the prompt's longer prefixes, and looks up
 prompts for which it has none. Nothing is broadcast, and a restarted worker still finds earlier completions. Keys
-include the tenant, the cache salt and the tokenizer, which isolates tenants.
+include the ``ContinuationScope``, which isolates callers.
 
 Drafters never wait for Redis, so a completion may arrive a few rounds into a session. Work that overflows the queue or
 times out is dropped.

@@ -54,6 +54,7 @@ class DraftSession:
     choice: int
     tenant: str = ""
     continuations: bool = True  # see SpeculationParams
+    history_owner: str = ""  # see SessionOpen
     tokenizer: str = ""  # fingerprint of the target's tokenizer
     prediction: tuple[int, ...] = ()  # the output that the client expects
     rewritten_prompt: tuple[int, ...] = ()  # see SessionOpen
@@ -85,6 +86,7 @@ class DraftSession:
             tenant=opening.tenant,
             cache_salt=opening.cache_salt,
             continuations=opening.continuations,
+            history_owner=opening.history_owner,
             tokenizer=opening.tokenizer_fingerprint,
             prediction=opening.prediction,
             rewritten_prompt=opening.rewritten_prompt,

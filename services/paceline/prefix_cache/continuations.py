@@ -22,15 +22,15 @@ _HEADER = struct.Struct("<BBBBI")  # schema, digest count, noise bytes, bytes pe
 
 
 class ContinuationScope(NamedTuple):
-    """The tenant that may see a completion, and the tokenizer that its token ids belong to."""
+    """The caller that may see a completion, and the tokenizer that its token ids belong to."""
 
     tenant: str
     tokenizer: str  # fingerprint
-    cache_salt: str = ""
+    salt: str = ""  # separates the tenant's API keys, end users and cache salts
 
     def make_key(self, context: bytes) -> bytes:
         """Return the 32-byte lookup key for a context digest. The key reveals nothing about the context."""
-        scope = cache_scope(self.tenant, self.cache_salt)
+        scope = cache_scope(self.tenant, self.salt)
         return hashlib.sha256(repr((SCHEMA, scope, self.tokenizer, context)).encode()).digest()
 
 

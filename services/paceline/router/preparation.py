@@ -37,7 +37,6 @@ from paceline.runtime.threads.offload import offload
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
-from paceline.types.cache_salt import cache_scope
 from paceline.types.capabilities import FORCED_IDS, IMAGES
 from paceline.types.deadline import Deadline
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
@@ -179,7 +178,7 @@ class Preparation:
         texts = texts_to_encode(turn, codec)
         if texts.messages is not None:
             rewrites = request.speculation.mode is not SpeculationMode.OFF
-            texts = replace(texts, cache_scope=cache_scope(request.tenant, request.cache_salt), rewrites=rewrites)
+            texts = replace(texts, cache_scope=request.cache_scope, rewrites=rewrites)
         max_work = estimate_max_work(request, texts, config.max_tokens_limit or model.context_length)
         if model.images is not None and request.resume is None:
             image_tokens = model.images.max_tokens * (len(request.images) - len(image_notes))

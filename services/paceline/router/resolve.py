@@ -118,7 +118,7 @@ def engine_options(request: Request, model: VerifierInfo, codec: TextCodec | Non
     requested = request.sampling
     given = {name: value for name in _CAPABILITY_FIELDS if (value := getattr(requested, name)) is not None}
     sampling = SamplingParams(**given)
-    return required_options(sampling, request.cache_salt, _special_stops(sampling, model, codec))
+    return required_options(sampling, request.scope_salt, _special_stops(sampling, model, codec))
 
 
 def _special_stops(sampling: SamplingParams, model: VerifierInfo, codec: TextCodec | None) -> tuple[str, ...]:
@@ -184,7 +184,8 @@ def resolve(
         prediction=encoded.prediction,
         rewritten_prompt=encoded.rewritten_prompt,
         special_stops=_special_stops(sampling, model, codec),
-        cache_salt=request.cache_salt,
+        cache_salt=request.scope_salt,
+        history_owner=request.history_owner,
     )
     return spec, _previous_finish(spec, model, codec)
 

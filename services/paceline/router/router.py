@@ -333,8 +333,7 @@ class Router:
 
     def record_rejection(self, request: Request, error: PacelineError) -> None:
         request = replace(request, content=content_policy(self.config, request))
-        # The error's message can quote the client's text, so the span has it only if it may have text.
-        span = self._spans.start_request(request if request.content == "text" else replace(request, content="hashes"))
+        span = self._spans.start_request(request)
         self._spans.end_request(span, error)
         if self._monitors.auditor is not None:
             self._monitors.auditor.request_ended(RequestFact(request=request, trace=span.trace(), outcome=error))

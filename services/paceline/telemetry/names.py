@@ -64,7 +64,7 @@ USAGE_INPUT_TOKENS = "gen_ai.usage.input_tokens"
 USAGE_OUTPUT_TOKENS = "gen_ai.usage.output_tokens"
 USAGE_CACHED_TOKENS = "gen_ai.usage.cache_read.input_tokens"
 USAGE_REASONING_TOKENS = "gen_ai.usage.reasoning.output_tokens"  # omitted if 0
-ERROR_TYPE = "error.type"  # class of the error that ended the span; the span's status has the message
+ERROR_TYPE = "error.type"  # class of the error that ended the span; the span's status may have the message
 
 # GenAI conventions, on paceline.tool_call
 TOOL_NAME = "gen_ai.tool.name"
@@ -91,7 +91,7 @@ TAU = "paceline.tau"  # mean committed tokens per round that verified a draft; o
 DRAFTERS = "paceline.drafters"  # whose drafts were verified; sorted and comma-separated, as Jaeger cannot search arrays
 AUTHORS = "paceline.authors"  # the models of the first tokens, as `small×3 big×1`; whole on each stretch and round
 TOKENS_BY_MODEL = "paceline.tokens_by_model"  # of the whole output, as `small×1400 big×600`
-IMAGES = "paceline.images"  # JSON list with the digest, size, position, tokens and preparation time of each
+IMAGES = "paceline.images"  # JSON list of sizes, positions, tokens and preparation times; under `text`, digests too
 FAILOVERS = "paceline.failovers"  # omitted if 0
 # Any of the next four, or paceline.lossy, causes a request to be traced even if it was not sampled.
 FAILED = "paceline.failed"
@@ -111,10 +111,10 @@ DECODE_ROUND_ID = "paceline.decode.round_id"  # of its first round; the others f
 # A word for each round, such as `T 0:AAC`: the index of its proposer, if any, and the initial of each token's source.
 DECODE_ROUNDS = "paceline.decode.rounds"
 DECODE_PROPOSERS = "paceline.decode.proposers"  # JSON list of [drafter, model id]
-DECODE_IDS = "paceline.decode.token_ids"  # separated by spaces; omitted under the content policy `hashes`
 DECODE_DRAFT_WAIT_US = "paceline.decode.draft_wait_us"  # total time that the router waited for drafts
 DECODE_LONGEST_GAP_US = "paceline.decode.longest_gap_us"  # between two rounds, unless the client was slow to read
 # Only under the content policy `text`:
+DECODE_IDS = "paceline.decode.token_ids"  # separated by spaces
 TEXT = "paceline.text"  # for searching; it repeats the start of a word that began in the previous stretch
 WORDS = "paceline.words"  # JSON object with the position, models and text of each run of tokens
 DECODE_TEXT_LENGTHS = "paceline.decode.text_lengths"  # characters of each token
@@ -139,8 +139,8 @@ DRAFT_WORKER = "paceline.draft.worker"  # address
 VERIFIER = "paceline.verifier"  # address; on paceline.failover, of the verifier that was left
 VERIFIER_CHOSEN_FOR = "paceline.verifier.chosen_for_tokens"  # expected cached tokens; 0 if chosen as least loaded
 
-# Parallel arrays over a round's committed tokens, on paceline.round. The ids are also on paceline.verify.
-COMMITTED_IDS = "paceline.token.ids"
+# Parallel arrays over a round's committed tokens, on paceline.round.
+COMMITTED_IDS = "paceline.token.ids"  # only under the content policy `text`
 COMMITTED_POSITIONS = "paceline.token.positions"  # zero-based index in the output
 COMMITTED_SOURCES = "paceline.token.sources"  # accepted, corrected, bonus or target_only
 COMMITTED_MODEL_IDS = "paceline.token.model_ids"  # the proposer for an accepted token, otherwise the target

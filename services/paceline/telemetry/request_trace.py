@@ -27,7 +27,7 @@ from paceline.telemetry.timeline import Phase, Timeline
 from paceline.telemetry.traced_tokens import Transcriber, stretch_attributes
 from paceline.text.output_processor import TokenReader
 from paceline.types.chat import Delta, ParsedArguments, ParsedCall
-from paceline.types.errors import PacelineError
+from paceline.types.errors import DeadlineExceeded, Overloaded, PacelineError, Unavailable
 from paceline.types.facts import RoundFact
 from paceline.types.images import PromptImage
 from paceline.types.messages import NO_TRACE, Trace
@@ -36,6 +36,7 @@ from paceline.types.requests import Completed, Request
 
 STRETCH_TOKENS = 256
 TEXT_STRETCH_TOKENS = 64  # so that its words fit on a screen
+_SERVICE_ERRORS = (DeadlineExceeded, Overloaded, Unavailable)  # their messages describe only the cluster
 
 
 class RequestTrace:
@@ -57,13 +58,13 @@ class RequestTrace:
         self._phases: list[Phase] = []  # not exported yet
         self._tool_calls: dict[int, Phase] = {}  # by index
         self._transcriber: Transcriber | None = None
-        self._with_ids = request.content != "hashes"
         has_rounds = tracing.config.level in {"round", "step"}
-        self._rounds = RoundSpans(self._start_ns, with_ids=self._with_ids) if has_rounds else None
+        self._rounds = RoundSpans(self._start_ns, with_ids=self.records_words) if has_rounds else None
         self._caused_decision = False
 
     def trace(self) -> Trace:
-        if self._tracing.config.level == "step" and self._with_ids:  # workers' spans reveal token ids
+        # During a rolling upgrade, the spans of 0.6.0's workers still have token ids.
+        if self._tracing.config.level == "step" and self._request.content != "hashes":
             return self._ids
         return Trace(self._ids.traceparent[:-2] + "00")
 
@@ -84,7 +85,10 @@ class RequestTrace:
 
     def add_images(self, images: Sequence[PromptImage]) -> None:
         if images:
-            self._attributes[names.IMAGES] = json.dumps([image.describe() for image in images])
+            described = [image.describe() for image in images]
+            if not self.records_words:  # a digest would confirm a guess of the picture
+                described = [{name: value for name, value in one.items() if name != "digest"} for one in described]
+            self._attributes[names.IMAGES] = json.dumps(described)
 
     def bind_session(self, session_id: str, sampling: SamplingParams, reader: TokenReader | None) -> None:
         self.session_id = session_id
@@ -145,7 +149,7 @@ class RequestTrace:
         for phase in phases:
             attributes = phase.attributes
             if phase.stretch is not None:
-                attributes = stretch_attributes(phase.stretch, with_ids=self._with_ids)
+                attributes = stretch_attributes(phase.stretch, with_ids=self.records_words)
                 if self._transcriber is not None:
                     attributes |= self._transcriber.attributes(phase.stretch)
             kind = SpanKind.INTERNAL
@@ -172,20 +176,20 @@ class RequestTrace:
             attributes[f"{names.CUT}rounds"] = self._rounds.num_dropped
         if isinstance(outcome, BaseException):
             attributes[names.USAGE_OUTPUT_TOKENS] = self._output.num_tokens
-            _set_error(span, outcome, include_message=request.content != "hashes")
+            _set_error(span, outcome, with_text=self.records_words)
         else:
             attributes |= completion_attributes(outcome)
         span.set_attributes(attributes)
         span.end(now_ns)
 
 
-def _set_error(span: Span, error: BaseException, *, include_message: bool) -> None:
-    """Mark a span as failed. Only a PacelineError's message is exported, since any other may contain sensitive data."""
+def _set_error(span: Span, error: BaseException, *, with_text: bool) -> None:
+    """Mark a span as failed. A message can quote the request or its output, and an unexpected error's anything."""
     if not isinstance(error, Exception):  # cancellation
         kind = "cancelled"
         description = "ended before it was complete"
     else:
         kind = type(error).__name__
-        description = str(error) if include_message and isinstance(error, PacelineError) else ""
+        description = str(error) if isinstance(error, PacelineError if with_text else _SERVICE_ERRORS) else ""
     span.set_attribute(names.ERROR_TYPE, kind)
     span.set_status(Status(StatusCode.ERROR, safe_text(description)))

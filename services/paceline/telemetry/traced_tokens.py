@@ -27,7 +27,7 @@ _LAST_WORD = re.compile(r"\S*\Z")
 @dataclass(frozen=True, slots=True)
 class TracedToken:
     index: int
-    id: int | None  # None under the content policy `hashes`
+    id: int | None  # None unless the content policy is `text`
     model: str
     source: str
     verifier: str

@@ -1,6 +1,7 @@
 """Worker spans: ``paceline.draft`` and ``paceline.verify`` under the round's span, and ``paceline.step``.
 
-A round that is not traced costs only a check of its trace context.
+A round that is not traced costs only a check of its trace context. Workers do not know a tenant's content policy, so
+their spans have no token ids.
 """
 
 from opentelemetry.context import Context
@@ -8,7 +9,7 @@ from opentelemetry.trace import Link, Span, SpanContext, SpanKind, Status, Statu
 from opentelemetry.util.types import AnyValue
 
 from paceline.telemetry import names
-from paceline.telemetry.provider import MAX_LINKS, MAX_ROUND_TOKENS, Tracing, extract, is_sampled, safe_text
+from paceline.telemetry.provider import MAX_LINKS, Tracing, extract, is_sampled, safe_text
 from paceline.types.facts import DraftPart, DraftRun, StepPart, StepRun
 
 
@@ -70,7 +71,6 @@ class VerifierSpans:
         return self._tracing.tracer.start_span(names.STEP, Context(), attributes=attributes, start_time=run.start_ns)
 
     def _record_verify(self, run: StepRun, part: StepPart, context: Context, link: Link) -> SpanContext:
-        assert len(part.tokens) <= MAX_ROUND_TOKENS, len(part.tokens)
         attributes: dict[str, AnyValue] = {
             names.SESSION_ID: safe_text(part.session_id),
             names.REQUEST_ID: safe_text(part.request_id),
@@ -82,7 +82,6 @@ class VerifierSpans:
             names.VERIFY_REUSED: part.reused,
             names.VERIFIED: part.verify_len,
             names.ACCEPTED: part.accepted,
-            names.COMMITTED_IDS: part.tokens,
         }
         span = self._tracing.tracer.start_span(
             names.VERIFY, context, SpanKind.SERVER, attributes, links=(link,), start_time=run.start_ns

@@ -1,6 +1,7 @@
 """Cache salts divide a tenant's cached data. Quotas and fair shares remain those of the tenant."""
 
 import hashlib
+import json
 
 from paceline.types.errors import InvalidRequest
 
@@ -23,3 +24,8 @@ def cache_scope(tenant: str, cache_salt: str) -> str:
 
 def tenant_of(scope: str) -> str:
     return scope.partition("\0")[0]
+
+
+def narrow_scope(*identities: str) -> str:
+    """Return one digest for everything that separates a caller from the rest of its tenant. Empty if nothing does."""
+    return hashlib.sha256(json.dumps(identities).encode()).hexdigest() if any(identities) else ""

@@ -145,7 +145,7 @@ class DraftRun:
 
 @static_frozen_dataclass(frozen=True, slots=True)
 class StepPart:
-    """One round's share of a step. A round that needs prefill spans several steps; only the last has ``tokens``."""
+    """One round's share of a step. A round that needs prefill spans several steps; only the last has a verdict."""
 
     trace: Trace  # the round's span
     session_id: str
@@ -155,7 +155,6 @@ class StepPart:
     rows: int  # rows of the step that were this round's
     verify_len: int = 0
     accepted: int = 0
-    tokens: tuple[int, ...] = ()  # committed
     reused: int = 0  # tokens already in the KV cache when the session was opened
 
 

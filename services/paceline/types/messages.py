@@ -180,6 +180,7 @@ class SessionOpen:
     numerics_class: str = ""
     trace: Trace = NO_TRACE
     continuations: bool = True  # see SpeculationParams
+    history_owner: str = ""  # see ``Request``; set only with ``continuations``
     tokenizer_fingerprint: str = ""  # identifies the target's tokenizer
     prediction: tuple[int, ...] = ()  # the expected output, for draft workers only; see PREDICTION_SEPARATOR
     defer_prefill: bool = False  # a draft model must not prefill before a task asks for drafts

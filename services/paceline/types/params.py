@@ -206,7 +206,7 @@ class SpeculationParams:
     mode: SpeculationMode = SpeculationMode.AUTO
     max_draft_tokens: int | None = None
     drafter: str = ""
-    continuations: bool = True  # draft from the tenant's earlier completions, and store this one
+    continuations: bool = True  # draft from the caller's earlier completions, and store this one
 
     def __post_init__(self) -> None:
         if self.max_draft_tokens is not None:

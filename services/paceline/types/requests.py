@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+from paceline.types.cache_salt import cache_scope, narrow_scope
 from paceline.types.capabilities import NATIVE
 from paceline.types.chat import ChatOptions, Delta, ParsedReasoning, ParsedText
 from paceline.types.errors import InvalidRequest
@@ -221,6 +222,9 @@ class Request:
     tenant: str = ""
     quota: Quota = Quota()  # the tenant's current quota
     admin: bool = False  # of its API key
+    key_id: str = ""  # see ``Caller``
+    has_private_cache: bool = False  # likewise
+    end_user: str = ""  # digest of the names that the client gave its user; see ``narrow_scope``
     timeout_s: float | None = None
     trace: Trace = NO_TRACE
     baggage: Mapping[str, str] = field(default_factory=dict)  # W3C baggage from the caller
@@ -240,6 +244,20 @@ class Request:
     def domain(self) -> str:
         """The caller's label for the kind of text, used by guardrails."""
         return self.baggage.get(DOMAIN, "")
+
+    @property
+    def scope_salt(self) -> str:
+        """The salt of its cached prefixes and images."""
+        return narrow_scope(self.key_id, self.cache_salt) if self.has_private_cache else self.cache_salt
+
+    @property
+    def cache_scope(self) -> str:
+        return cache_scope(self.tenant, self.scope_salt)
+
+    @property
+    def history_owner(self) -> str:
+        """Identifies the caller whose earlier completions may be drafts for it. Drafts reveal their text."""
+        return narrow_scope(self.key_id, self.end_user)
 
     @property
     def may_continue(self) -> bool:

@@ -354,7 +354,6 @@ class VerifierSession:
             rows=num_rows,
             verify_len=verdict.verify_len if verdict else 0,
             accepted=verdict.accepted if verdict else 0,
-            tokens=verdict.tokens if verdict else (),
             reused=self.num_cached_tokens,
         )
 

@@ -95,9 +95,7 @@ def check_trace(cluster: Cluster, api_key: str, response: Generation) -> Bars:
         f"--api-key={api_key}",
         "--json",
     ]
-    streamed = [
-        (token.index, token.id, token.proposer_model_id or token.verifier_model_id) for token in response.tokens
-    ]
+    streamed = [(token.index, None, token.proposer_model_id or token.verifier_model_id) for token in response.tokens]
     traced, missing = [], {names.GENERATE, names.PREFILL, names.DECODE}
     for _ in range(MAX_ATTEMPTS):  # the router exports its spans in batches
         time.sleep(TRACE_POLL_S)

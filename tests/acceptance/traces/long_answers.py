@@ -50,13 +50,14 @@ async def _check_answer(
     ]
     traced = await _printed_by("trace", request_id, f"--jaeger={jaeger.url}", f"--http={hosted.http}")
     audited = await _printed_by("audit", request_id, f"--folder={audit_folder}")
+    expected = streamed if content == "text" else [(index, None, *origin) for index, _, *origin in streamed]
     authors = Counter(model for _, _, model, _ in traced)
     tag_bytes = [len(str(value).encode()) for span in trace.spans for value in span.tags.values()]
     print(f"\n{label}: {len(trace.spans)} spans, with {sum(tag_bytes) / 1e3:.0f} kB of tag values")
     print(", ".join(f"{count:,} by {model}" for model, count in authors.items()))
     bars = {
         "both models wrote tokens:": len(authors) == 2,
-        "the trace, the SDK and the audit log agree on every token:": traced == streamed == audited,
+        "the trace, the SDK and the audit log agree on every token:": (traced, audited) == (expected, streamed),
         f"the largest tag, of {max(tag_bytes):,} bytes, fits {MAX_TAG_BYTES:,}:": max(tag_bytes) <= MAX_TAG_BYTES,
     }
     met = stats.bars(bars)

@@ -50,7 +50,7 @@ async def test_a_completion_is_found_by_prompt_or_prefix_within_its_tenant() -> 
         for stranger in (
             ContinuationScope("bob", ANN.tokenizer),
             ContinuationScope("ann", "another"),
-            ANN._replace(cache_salt="x"),
+            ANN._replace(salt="x"),
         ):
             assert await fetched(other, stranger, COMPLETION.contexts) == []
 

@@ -80,7 +80,7 @@ async def test_every_token_keeps_its_model_within_the_content_policy(content):
         )
         for t in response.tokens
     ]
-    assert [token.id for token in tokens] == [None if content == "hashes" else t.id for t in response.tokens]
+    assert [token.id for token in tokens] == [t.id if content == "text" else None for t in response.tokens]
     assert any("rbour" in str(span.attributes) for span in collector.spans) == (content == "text")
     assert 1 < len(collector.named(names.DECODE)) <= len(tokens) // 64 + 1
     assert not collector.named(names.ROUND)
@@ -114,8 +114,10 @@ def test_a_character_that_two_stretches_share_belongs_to_its_last_token():
 
 
 async def test_the_command_decodes_ids_through_a_router_and_works_without_one():
-    async with traced_frontend(ANSWER) as (served, collector):
+    async with traced_frontend(ANSWER, content="text") as (served, collector):
         await served.sdk.generate(messages=ASK, max_tokens=600, request_id="mine")
+    for span in collector.named(names.DECODE):  # as in the traces that 0.6.0 exported by default
+        del span.attributes[names.WORDS]
     (undecoded,), warning = await look_up(collector.spans, "mine")
     assert {token["text"] for token in undecoded["tokens"]} == {None}
     assert "could not be decoded" in warning
@@ -193,7 +195,7 @@ async def test_a_failover_is_traced_with_every_token_even_if_not_sampled(reason)
     assert collector.one(names.FAILOVER).attributes == {names.REASON: reason, names.VERIFIER: first.address}
     prefills = collector.named(names.PREFILL)
     assert [span.attributes[names.VERIFIER] for span in prefills] == [first.address, second.address]
-    assert tuple(token.id for token in traced_tokens(collector)) == tokens_of(events)
+    assert [token.index for token in traced_tokens(collector)] == list(range(len(tokens_of(events))))
     assert collector.one(names.GENERATE).attributes[names.FAILOVERS] == 1
 
 

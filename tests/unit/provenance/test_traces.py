@@ -42,7 +42,7 @@ def provenance(response: Generation) -> list[tuple[int, str, str]]:
 async def test_traces_of_200_requests_have_every_token_though_a_draft_worker_dies(tmp_path: Path) -> None:
     drafts, slots = [ScriptedDraft(), ScriptedDraft(incarnation="d-2")], asyncio.Semaphore(16)
     kinds = (Speculation("fixed", 3, "ngram"), Speculation("fixed", 5, "model"), Speculation(), Speculation("off"))
-    async with watched(tmp_path, drafts, {"level": "round"}) as env:
+    async with watched(tmp_path, drafts, {"level": "round"}, content="text") as env:
 
         async def generate(n: int) -> Generation:
             async with slots:

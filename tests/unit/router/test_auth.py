@@ -19,6 +19,10 @@ SECRET = "pk-live-12345678"
 DIGEST = hashlib.sha256(SECRET.encode()).hexdigest()
 
 
+def caller_of(key, tenant, **fields):
+    return Caller(tenant, key_id=hashlib.sha256(key.encode()).hexdigest(), **fields)
+
+
 def config_of(folder: Path, text: str) -> RouterConfig:
     path = folder / "keys.yaml"
     path.write_text(text, encoding="utf-8")
@@ -30,8 +34,8 @@ def test_a_key_has_its_tenant(tmp_path: Path, entry: str) -> None:
     keys = load_keys(config_of(tmp_path, f'"{entry}": acme\nother-key-1: initech\n'))
     with pytest.raises(Unauthenticated, match="required"):
         keys.authenticate({})
-    assert keys.caller(SECRET) == Caller("acme")
-    assert keys.caller("other-key-1") == Caller("initech")
+    assert keys.caller(SECRET) == caller_of(SECRET, "acme")
+    assert keys.caller("other-key-1") == caller_of("other-key-1", "initech")
     for unknown_key in ("", "nobody", DIGEST, f"sha256:{DIGEST}", SECRET + " ", "\ud800"):
         with pytest.raises(Unauthenticated) as caught:
             keys.caller(unknown_key)
@@ -110,13 +114,13 @@ def test_a_missing_file_is_reported() -> None:
 
 @pytest.mark.parametrize("key", ["12345678", "2024-13-45", "0b______", "1_000_000_000.5e99", "12:30:45.5"])
 def test_a_key_is_always_parsed_as_a_string(tmp_path: Path, key: str) -> None:
-    assert load_keys(config_of(tmp_path, f"{key}: 7")).caller(key) == Caller("7")
+    assert load_keys(config_of(tmp_path, f"{key}: 7")).caller(key) == caller_of(key, "7")
 
 
 def test_a_variable_is_expanded_and_is_not_itself_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NORTH_KEY", SECRET)
     config = config_of(tmp_path, "${NORTH_KEY}: north")
-    assert load_keys(config).caller(SECRET) == Caller("north")
+    assert load_keys(config).caller(SECRET) == caller_of(SECRET, "north")
     with pytest.raises(Unauthenticated):
         load_keys(config).caller("${NORTH_KEY}")
     for value in ("", "${NORTH_KEY}"):
@@ -141,7 +145,7 @@ def test_an_entry_in_the_right_order_is_not_taken_for_a_reversed_one(tmp_path: P
 
 def test_the_admin_flag_is_read(tmp_path: Path) -> None:
     keys = load_keys(config_of(tmp_path, f"{SECRET}: {{tenant: ops, admin: true}}"))
-    assert keys.caller(SECRET) == Caller("ops", admin=True)
+    assert keys.caller(SECRET) == caller_of(SECRET, "ops", admin=True)
 
 
 def test_quotas_default_to_the_router_configuration(tmp_path: Path) -> None:

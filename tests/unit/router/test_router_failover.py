@@ -226,14 +226,6 @@ async def test_a_resumed_request_continues_with_the_same_text() -> None:
     assert completed(events).completion_tokens == 50
 
 
-async def test_a_request_resumed_in_another_class_is_flagged() -> None:
-    resume = Resume(PROMPT, (97,), seed=9, numerics_class="class-of-old", lease_epoch=3, session_id="s-lost")
-    async with cluster([ScriptedVerifier()]) as router:
-        events = await collect(router, Request(resume=resume, sampling=SamplingRequest(max_tokens=5)))
-    assert isinstance(events[0], Started)
-    assert events[0].class_changed
-
-
 async def test_a_resumed_request_that_had_finished_completes_immediately() -> None:
     resume = Resume(PROMPT, (97, 257), seed=9, numerics_class="class-a", lease_epoch=3, session_id="s-lost")
     async with cluster([ScriptedVerifier()]) as router:

@@ -65,7 +65,7 @@ def run(*traces: Trace, error: str = "") -> DraftRun:
 
 
 def part(trace: Trace, number: int = 0) -> StepPart:
-    return StepPart(trace, f"s{number}", "r-1", "acme", 9, rows=4, verify_len=3, accepted=2, tokens=(100, 101, 102))
+    return StepPart(trace, f"s{number}", "r-1", "acme", 9, rows=4, verify_len=3, accepted=2)
 
 
 def step(*parts: StepPart, error: str = "") -> StepRun:

@@ -122,7 +122,6 @@ async def test_attributes_describe_the_request_and_its_output() -> None:
         **{f"paceline.{mark}": False for mark in ("failed", "slow", "resumed", "drift")},
     }
     round_ = collector.one(names.ROUND).attributes
-    assert round_["paceline.token.ids"] == [100, 101, 102]
     assert round_["paceline.token.model_ids"] == ["small", "small", "big"]
     assert round_["paceline.token.verifier_model_id"] == ["big", "big", "big"]
     assert round_["paceline.token.sources"] == ["accepted", "accepted", "corrected"]
@@ -131,7 +130,7 @@ async def test_attributes_describe_the_request_and_its_output() -> None:
     draft, verify = collector.one(names.DRAFT).attributes, collector.one(names.VERIFY).attributes
     assert (draft["paceline.model_id"], draft["paceline.draft.asked"], draft["paceline.drafted"]) == ("small", 4, 3)
     assert (verify["paceline.model_id"], verify["paceline.verified"], verify["paceline.accepted"]) == ("big", 3, 2)
-    assert verify["paceline.token.ids"] == [100, 101, 102]
+    assert names.COMMITTED_IDS not in {*round_, *verify}
 
 
 async def test_step_and_verify_spans_link_to_each_other_within_the_limit() -> None:

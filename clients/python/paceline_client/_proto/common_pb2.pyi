@@ -190,7 +190,7 @@ class Resync(_message.Message):
     def __init__(self, reason: _Optional[_Union[Resync.Reason, str]] = ..., known_len: _Optional[int] = ...) -> None: ...
 
 class SessionOpen(_message.Message):
-    __slots__ = ("session_id", "lease_epoch", "router_id", "tokens", "prompt_len", "sampling", "choice", "tenant", "request_id", "drafter", "numerics_class", "trace", "without_continuations", "tokenizer_fingerprint", "prediction", "defer_prefill", "more", "cache_salt", "prediction_variants", "rewritten_prompt", "has_fixed_k", "images")
+    __slots__ = ("session_id", "lease_epoch", "router_id", "tokens", "prompt_len", "sampling", "choice", "tenant", "request_id", "drafter", "numerics_class", "trace", "without_continuations", "tokenizer_fingerprint", "prediction", "defer_prefill", "more", "cache_salt", "prediction_variants", "rewritten_prompt", "has_fixed_k", "images", "history_owner")
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -213,6 +213,7 @@ class SessionOpen(_message.Message):
     REWRITTEN_PROMPT_FIELD_NUMBER: _ClassVar[int]
     HAS_FIXED_K_FIELD_NUMBER: _ClassVar[int]
     IMAGES_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_OWNER_FIELD_NUMBER: _ClassVar[int]
     session_id: str
     lease_epoch: int
     router_id: str
@@ -235,7 +236,8 @@ class SessionOpen(_message.Message):
     rewritten_prompt: _containers.RepeatedScalarFieldContainer[int]
     has_fixed_k: bool
     images: _containers.RepeatedCompositeFieldContainer[ImageSpan]
-    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., router_id: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., prompt_len: _Optional[int] = ..., sampling: _Optional[_Union[SamplingOptions, _Mapping]] = ..., choice: _Optional[int] = ..., tenant: _Optional[str] = ..., request_id: _Optional[str] = ..., drafter: _Optional[str] = ..., numerics_class: _Optional[str] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., without_continuations: _Optional[bool] = ..., tokenizer_fingerprint: _Optional[str] = ..., prediction: _Optional[_Iterable[int]] = ..., defer_prefill: _Optional[bool] = ..., more: _Optional[_Iterable[_Union[SessionOpen, _Mapping]]] = ..., cache_salt: _Optional[str] = ..., prediction_variants: _Optional[_Iterable[int]] = ..., rewritten_prompt: _Optional[_Iterable[int]] = ..., has_fixed_k: _Optional[bool] = ..., images: _Optional[_Iterable[_Union[ImageSpan, _Mapping]]] = ...) -> None: ...
+    history_owner: str
+    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., router_id: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., prompt_len: _Optional[int] = ..., sampling: _Optional[_Union[SamplingOptions, _Mapping]] = ..., choice: _Optional[int] = ..., tenant: _Optional[str] = ..., request_id: _Optional[str] = ..., drafter: _Optional[str] = ..., numerics_class: _Optional[str] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., without_continuations: _Optional[bool] = ..., tokenizer_fingerprint: _Optional[str] = ..., prediction: _Optional[_Iterable[int]] = ..., defer_prefill: _Optional[bool] = ..., more: _Optional[_Iterable[_Union[SessionOpen, _Mapping]]] = ..., cache_salt: _Optional[str] = ..., prediction_variants: _Optional[_Iterable[int]] = ..., rewritten_prompt: _Optional[_Iterable[int]] = ..., has_fixed_k: _Optional[bool] = ..., images: _Optional[_Iterable[_Union[ImageSpan, _Mapping]]] = ..., history_owner: _Optional[str] = ...) -> None: ...
 
 class ImageSpan(_message.Message):
     __slots__ = ("digest", "start", "end")

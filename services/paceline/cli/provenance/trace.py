@@ -59,7 +59,7 @@ class TracedResponse:
     default=DEFAULT_HTTP_URL,
     show_default=True,
     metavar="URL",
-    help="HTTP URL of a router, which decodes token ids, and says why a trace is missing.",
+    help="HTTP URL of a router, which says why a trace is missing, and decodes token ids that have no text.",
 )
 @click.option("--details", is_flag=True, help="Print all attributes of the request instead of a summary.")
 @api_key_option

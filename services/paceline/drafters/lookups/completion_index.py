@@ -4,7 +4,8 @@ Completions are stored back to back in a ring buffer of token ids. As in LZ77 ma
 position to the previous occurrence of the same n-gram. There are chains for several n, so that a search finds both long
 matches of a common suffix and short matches of a rare one.
 
-All cache salts share the ring, so that they cannot multiply the tenant's quota. A lookup sees only its own salt.
+A salt separates the tenant's callers. All share the ring, so that they cannot multiply its quota, but a lookup sees
+only its own salt.
 Not thread-safe.
 """
 
@@ -60,7 +61,8 @@ class CompletionIndex:
         known = self._starts.get(contexts[0])
         if known is not None and self.tokens[known : known + len(tokens) - start] == tokens[start:]:
             return False
-        self._noises[completion.noise] += 1
+        noise = salt.encode() + completion.noise
+        self._noises[noise] += 1
         begin = self._allocate(len(tokens))
         end = self._next = begin + len(tokens)
         self._next += 1
@@ -75,16 +77,16 @@ class CompletionIndex:
         self.tokens[begin:end] = tokens
         self._index(begin, begin + start, end, _salt_hash(salt))
         self._starts.update(dict.fromkeys(contexts, begin + start))
-        self._entries.append(_Entry(begin, end, contexts, completion.noise, now_s))
+        self._entries.append(_Entry(begin, end, contexts, noise, now_s))
         return True
 
     def expire(self, before_s: float) -> None:
         while self._entries and self._entries[0].stored_s < before_s:
             self._evict_oldest()
 
-    def has_noise(self, noise: bytes) -> bool:
+    def has_noise(self, noise: bytes, salt: str = "") -> bool:
         """Whether any stored completion was sampled with this noise."""
-        return self._noises[noise] > 0
+        return self._noises[salt.encode() + noise] > 0
 
     def completion_start(self, contexts: Sequence[bytes], salt: str = "") -> int:
         """Return the position of the completion of the longest known context, or 0."""
@@ -100,7 +102,7 @@ class CompletionIndex:
             for _ in range(MAX_CANDIDATES):
                 if not position:
                     break
-                if tokens[position - 1] == lasts[-1]:
+                if tokens[position - 1] == lasts[-1] and self._salt_at(position - 1) == salt:
                     found.add(position)
                     if len(found) == MAX_CANDIDATES:
                         return found
@@ -109,9 +111,12 @@ class CompletionIndex:
 
     def following(self, position: int, count: int, salt: str = "") -> bytes:
         """Return up to ``count`` packed tokens from ``position``, stopping at the end of the completion."""
-        if (self._salts[position] if position < len(self._salts) else "") != salt:
+        if self._salt_at(position) != salt:
             return b""
         return until_boundary(self.tokens[position : position + count].tobytes())
+
+    def _salt_at(self, index: int) -> str:
+        return self._salts[index] if index < len(self._salts) else ""
 
     def _allocate(self, count: int) -> int:
         """Return a start position for ``count`` tokens and a boundary, evicting whatever overlaps."""

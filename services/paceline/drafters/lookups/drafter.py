@@ -1,6 +1,6 @@
 """The lookups ``ngram`` and ``continuation``: they propose what followed earlier occurrences of the last tokens.
 
-``ngram`` searches the prompt and the output, and ``continuation`` the tenant's earlier completions. Within ``auto`` one
+``ngram`` searches the prompt and the output, and ``continuation`` the caller's earlier completions. Within ``auto`` one
 drafter searches both and ranks their occurrences together. It is named after the source of the best.
 
 In a file with similar lines, the last tokens alone often point to the wrong place. A session therefore remembers the
@@ -87,7 +87,7 @@ class NgramDrafter:
         self.close(session.session_id)
         context = self._new_context(session.rewritten_prompt) if self.name == NGRAM else None
         state = self._sessions[session.session_id] = _Session(session, context, None)
-        if self.history is None or not session.continuations:
+        if self.history is None or not session.continuations or session.sampling.relaxed_acceptance is not None:
             return
         if (index := self.history.for_tenant(session.tenant)) is not None:
             state.history = SessionHistory(self.history, index, session)
@@ -127,7 +127,7 @@ class NgramDrafter:
         else:
             with history.index.lock:
                 if not history.has_same_noise():
-                    found = history.index.find(suffix, session.cache_salt)
+                    found = history.index.find(suffix, history.salt)
                     candidates += _weigh(history.index.tokens, found, suffix, state.passage, length, in_history=True)
                 votes = _votes(candidates, request, state)
         if not votes:
@@ -208,7 +208,7 @@ def _votes(candidates: list[_Candidate], request: DraftRequest, state: _Session)
             count = request.lookup_length(evidence)
         if in_history:
             assert state.history is not None
-            following = state.history.index.following(end, count, state.session.cache_salt)
+            following = state.history.index.following(end, count, state.history.salt)
         else:
             assert state.context is not None
             following = state.context.following(end, count)

@@ -6,6 +6,10 @@ chat would store all earlier turns again. A session's memory cost therefore depe
 **Rejection mode** requires drafts to be independent of the noise that verifies them (docs/design/drafters.md), which a
 completion sampled with the same seed is not. Such a session gets no drafts while a completion with its own noise is
 stored. Completions that drafts influenced (rejection mode, relaxed acceptance) are never stored.
+
+**Drafts reveal the text that they come from**: accepted counts confirm a guess, and relaxed acceptance outputs a draft
+as it is. A session therefore sees only the completions of its own API key, end user and cache salt, and with relaxed
+acceptance none.
 """
 
 import threading
@@ -25,7 +29,7 @@ from paceline.prefix_cache.continuations import (
     make_context_digests,
     pack_noise_id,
 )
-from paceline.types.params import SamplingParams
+from paceline.types.cache_salt import narrow_scope
 
 TOKENS_PER_TENANT = 262_144
 MAX_TENANTS = 32
@@ -48,7 +52,7 @@ class RemoteHistory(Protocol):
 
 
 class CompletionHistory:
-    """Earlier completions, isolated by tenant and cache salt. Thread-safe.
+    """Earlier completions, with a quota for each tenant. Thread-safe.
 
     Args:
         max_tenants: beyond this, the least recently used tenant is evicted.
@@ -98,7 +102,7 @@ class CompletionHistory:
         if index is None:
             return False
         with index.lock:
-            return index.add(completion, self._clock(), owner.cache_salt)
+            return index.add(completion, self._clock(), owner.salt)
 
     def _get_index(self, tenant: str) -> CompletionIndex | None:
         if tenant in self._excluded_tenants:
@@ -116,38 +120,33 @@ class CompletionHistory:
 
 
 class SessionHistory:
-    """A session's access to its tenant's completions."""
+    """A session's access to its caller's completions."""
 
     def __init__(self, history: CompletionHistory, index: CompletionIndex, session: DraftSession) -> None:
         self.index = index
         self._history = history
         self._session = session
-        self._owner = ContinuationScope(session.tenant, session.tokenizer, session.cache_salt)
+        owner = session.history_owner
+        self.salt = narrow_scope(owner, session.cache_salt) if owner else session.cache_salt
+        self._owner = ContinuationScope(session.tenant, session.tokenizer, self.salt)
         self._contexts = make_context_digests(session.tokens[: session.prompt_len])
         with index.lock:
             # The start of the completion whose prompt shares the longest prefix with this one, or 0.
-            self.similar_start = index.completion_start(self._contexts, session.cache_salt)
-            self.is_repeat = bool(index.completion_start(self._contexts[:1], session.cache_salt))
+            self.similar_start = index.completion_start(self._contexts, self.salt)
+            self.is_repeat = bool(index.completion_start(self._contexts[:1], self.salt))
         if not self.is_repeat:
             history.fetch(self._owner, self._contexts)
 
     def has_same_noise(self) -> bool:
         """Whether a stored completion was sampled with the noise that verifies this session's drafts."""
-        return self._session.sampling.rejects and self.index.has_noise(_noise(self._session))
+        return self._session.sampling.rejects and self.index.has_noise(_noise(self._session), self.salt)
 
     def store_completion(self) -> None:
         session = self._session
-        if len(session.tokens) - session.prompt_len >= MIN_COMPLETION_TOKENS and _is_draft_independent(
-            session.sampling
-        ):
+        if len(session.tokens) - session.prompt_len >= MIN_COMPLETION_TOKENS and not session.sampling.rejects:
             start = min(session.prompt_len, TAIL_TOKENS)
             tokens = array("I", session.tokens[session.prompt_len - start :])
             self._history.add(self._owner, Continuation(self._contexts, tokens, start, _noise(session)))
-
-
-def _is_draft_independent(sampling: SamplingParams) -> bool:
-    """Whether drafts cannot influence the completion."""
-    return not sampling.rejects and sampling.relaxed_acceptance is None
 
 
 def _noise(session: DraftSession) -> bytes:

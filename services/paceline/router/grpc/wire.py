@@ -124,12 +124,10 @@ def from_generate(
         prompt_options=PromptOptions(**{field.name: value for field, value in message.prompt_options.ListFields()}),
         cache_salt=digest_cache_salt(message.cache_salt if message.HasField("cache_salt") else None),
         resume=resume,
-        tenant=caller.tenant,
-        quota=caller.quota,
-        admin=caller.admin,
         timeout_s=timeout_s,
         trace=trace,
     )
+    request = caller.identify(request)
     return with_chat_options(request, message.chat_options) if message.HasField("chat_options") else request
 
 

@@ -182,15 +182,15 @@ class _Api:
         self._created = int(time.time())
 
     async def stored_response(self, request: HttpRequest) -> ASGIApp:
-        tenant = self._authenticate(request).tenant
+        caller = self._authenticate(request)
         if request.query_params.get("stream") == "true":
             raise Unsupported("stream", problem="a stored response cannot be streamed again", hint="leave it out")
-        response = await self._conversations.get(tenant, request.path_params["id"])
-        return LargeJson(await offload(tenant, partial(dump_pieces, response)), {})
+        response = await self._conversations.get(caller, request.path_params["id"])
+        return LargeJson(await offload(caller.tenant, partial(dump_pieces, response)), {})
 
     async def delete_response(self, request: HttpRequest) -> ASGIApp:
         response_id = request.path_params["id"]
-        await self._conversations.delete(self._authenticate(request).tenant, response_id)
+        await self._conversations.delete(self._authenticate(request), response_id)
         return Json({"id": response_id, "object": "response", "deleted": True})
 
     async def tokenize(self, request: HttpRequest) -> ASGIApp:

@@ -14,6 +14,7 @@ from paceline.router.http.completions import CompletionBuilder
 from paceline.router.http.requests import ParsedRequest, parse_chat, parse_completion
 from paceline.router.http.stream import ErrorResponse, OutputBuilder
 from paceline.router.http.unknown_fields import FieldFilter
+from paceline.router.tenants.auth import Caller
 from paceline.runtime.http.errors import error_response
 from paceline.types.response_ids import CHAT_PREFIX, COMPLETION_PREFIX, MESSAGE_PREFIX
 
@@ -51,7 +52,7 @@ class Endpoint:
         return self.parser(body, self._field_filter(unknown_fields))
 
     async def read(
-        self, read_body: ReadBody, tenant: str, unknown_fields: UnknownFields
+        self, read_body: ReadBody, caller: Caller, unknown_fields: UnknownFields
     ) -> tuple[ParsedRequest, MakeOutput]:
         async with read_body(lambda body: (body, self.parse(body, unknown_fields))) as (body, parsed):
             return parsed, partial(self._output, body)

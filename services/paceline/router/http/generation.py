@@ -70,7 +70,7 @@ class GenerationRoutes:
             read_body = partial(
                 self._body_reader.read, request, caller.tenant, max_token_ids, has_media=endpoint.has_media
             )
-            requested, make_output = await endpoint.read(read_body, caller.tenant, self._unknown_fields)
+            requested, make_output = await endpoint.read(read_body, caller, self._unknown_fields)
             parsed = self._limit_logprobs(requested)
         except ClientDisconnect:
             raise
@@ -85,11 +85,8 @@ class GenerationRoutes:
         chosen_id = header_id or parsed.request_id
         output = await make_output(CompletionBuilder(parsed, self._backend.token_reader), parsed, chosen_id)
         base = replace(
-            parsed.to_request(),
+            caller.identify(parsed.to_request()),
             request_id=chosen_id or request_id,
-            tenant=caller.tenant,
-            quota=caller.quota,
-            admin=caller.admin,
             trace=trace,
             baggage=baggage,
             response_id_prefix=output.id_prefix,

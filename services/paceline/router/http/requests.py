@@ -26,7 +26,7 @@ from paceline.router.http.validation import StrictBody, parse_token_ids, validat
 from paceline.router.request_warnings import Warnings
 from paceline.router.validation import parse_text
 from paceline.text.reasoning import THINKING_SWITCHES
-from paceline.types.cache_salt import digest_cache_salt
+from paceline.types.cache_salt import digest_cache_salt, narrow_scope
 from paceline.types.chat import ChatOptions
 from paceline.types.errors import InvalidRequest
 from paceline.types.images import SourceImage
@@ -87,6 +87,7 @@ class ParsedRequest:
     prediction: str | None = None
     prompt_options: PromptOptions = DEFAULT_PROMPT_OPTIONS
     cache_salt: str = ""
+    end_user: str = ""
     warnings: Warnings = field(default_factory=Warnings, compare=False)  # more follow once the model is known
     client_field: Callable[[str], str] = str  # maps a field of a chat completion to that of the API that was called
 
@@ -110,6 +111,7 @@ class ParsedRequest:
             prediction=self.prediction or "",
             prompt_options=self.prompt_options,
             cache_salt=self.cache_salt,
+            end_user=self.end_user,
         )
 
     def client_error(self, error: Exception) -> Exception:
@@ -195,12 +197,12 @@ class _Body(StrictBody):
     stream: bool | None = None
     stream_options: _StreamOptions | None = None
     request_id: str | None = None
+    user: str | None = Field(None, description="The end user. Their answers are never drafts for another.")
+    safety_identifier: str | None = Field(None, description="Names the end user, like `user`.")
+    metadata: dict[str, Any] | None = Field(None, description="Its `user_id` names the end user, like `user`.")
     # The remaining fields cannot change the output, and are ignored.
-    user: str | None = None
-    metadata: dict[str, Any] | None = None
     client_metadata: dict[str, Any] | None = None
     cache_control: dict[str, Any] | None = None
-    safety_identifier: str | None = None
     prompt_cache_key: str | None = None
     prompt_cache_options: dict[str, Any] | None = None
     prompt_cache_retention: str | None = None
@@ -391,6 +393,7 @@ def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> 
         prediction=None if body.prediction is None else _parse_prediction(body.prediction),
         prompt_options=PromptOptions(body.add_special_tokens, body.truncate_prompt_tokens, body.truncation_side),
         cache_salt=digest_cache_salt(body.cache_salt),
+        end_user=narrow_scope(body.user or "", body.safety_identifier or "", _user_id(body.metadata)),
         stream=bool(body.stream),
         include_usage=bool(options and options.include_usage),
         include_provenance=bool(options and options.include_provenance),
@@ -401,6 +404,12 @@ def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> 
         return_prompt_logprobs=body.prompt_logprobs is not None,
         request_id=safe_request_id(body.request_id or ""),
     )
+
+
+def _user_id(metadata: Mapping[str, Any] | None) -> str:
+    """Anthropic's API names the end user there."""
+    user_id = (metadata or {}).get("user_id")
+    return "" if user_id is None else str(user_id)
 
 
 def _parse_prediction(value: Mapping[str, Any]) -> str:

@@ -97,7 +97,7 @@ class TokenizerEndpoints:
             turn = await offload(self._caller.tenant, make_turn)
             texts = texts_to_encode(turn, codec)
             if parsed.images:
-                request = replace(turn.request, model=model, tenant=self._caller.tenant)
+                request = self._caller.identify(replace(turn.request, model=model))
                 chat = await self._backend.prepare_images(request)
                 parsed.warnings.add_omitted(chat.omitted)
                 codec, texts = chat.codec or codec, chat.add_to(texts)

@@ -7,7 +7,6 @@ from paceline.router.images.selection import CONTEXT_SHARE, TOO_MANY, by_need, l
 from paceline.router.images.uploads import ImageUploads, PreparedImage
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NOT_IN_PROMPT, RequestTexts, replace_markers, require_prompt_fits
-from paceline.types.cache_salt import cache_scope
 from paceline.types.errors import InvalidRequest
 from paceline.types.images import ImageSpan, ImageUse, OmittedImage, PromptImage, SourceImage
 from paceline.types.requests import Request, Resume
@@ -76,7 +75,7 @@ async def prepare_images(
         if image in notes:
             continue
         try:
-            prepared[image] = await uploads.prepare(image, model, cache_scope(request.tenant, request.cache_salt))
+            prepared[image] = await uploads.prepare(image, model, request.cache_scope)
         except InvalidRequest as error:
             if image.refused_as:
                 raise error.renamed(image.field) from None

@@ -57,6 +57,7 @@ class Leasing:
             numerics_class=worker.info.numerics_class if isinstance(worker, KnownVerifier) else "",
             trace=spec.trace,
             continuations=spec.speculation.continuations,
+            history_owner=spec.history_owner if side is Side.DRAFT and spec.speculation.continuations else "",
             tokenizer_fingerprint=self._state.model_of(session).tokenizer_fingerprint if side is Side.DRAFT else "",
             prediction=spec.prediction if side is Side.DRAFT else (),
             rewritten_prompt=spec.rewritten_prompt if side is Side.DRAFT else (),

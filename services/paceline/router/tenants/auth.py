@@ -38,7 +38,7 @@ from paceline.runtime.machine.ports import is_loopback
 from paceline.runtime.reloader import Reloader
 from paceline.types.errors import Described, InvalidRequest, Unauthenticated, quoted
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
-from paceline.types.requests import DEFAULT_TENANT, Quota
+from paceline.types.requests import DEFAULT_TENANT, Quota, Request
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +57,19 @@ class Caller:
     admin: bool = False
     quota: Quota = field(default_factory=Quota)
     rate: RateLimit = field(default_factory=RateLimit)
+    key_id: str = ""  # the digest of its API key; empty if none is required
+    has_private_cache: bool = False  # it shares no cached prefixes with its tenant's other keys
+
+    def identify(self, request: Request) -> Request:
+        """Return the request as this caller's."""
+        return replace(
+            request,
+            tenant=self.tenant,
+            quota=self.quota,
+            admin=self.admin,
+            key_id=self.key_id,
+            has_private_cache=self.has_private_cache,
+        )
 
 
 ANONYMOUS = Caller(DEFAULT_TENANT, admin=True)
@@ -217,8 +230,9 @@ def _parse(entries: Mapping[str, Node], config: RouterConfig) -> dict[str, Calle
         try:
             entry = parse_entry(node, defaults)
             rate = RateLimit(entry.requests_per_minute, entry.tokens_per_minute)
-            caller = Caller(entry.tenant, entry.admin, quota_with_model_ids(entry.quota(), config.model_aliases), rate)
-            if callers.setdefault(_key_digest(key, node, entry.tenant), caller) != caller:
+            own_quota = quota_with_model_ids(entry.quota(), config.model_aliases)
+            caller = Caller(entry.tenant, entry.admin, own_quota, rate, _key_digest(key, node, entry.tenant))
+            if callers.setdefault(caller.key_id, caller) != caller:
                 raise InvalidRequest("key", expected="each key once", got=Described("a duplicate key"))
             quota, first = tenants.setdefault(entry.tenant, (caller.quota, node))
             if quota != caller.quota:
@@ -229,7 +243,13 @@ def _parse(entries: Mapping[str, Node], config: RouterConfig) -> dict[str, Calle
             hint = f"{error.hint} in {node.along([error.field])[-1].location}".lstrip()
             where = f"api_keys_file, entry {number}"
             raise error.renamed(where).with_hint(hint) from None
-    return callers
+    return callers | _separate_default_keys(callers)
+
+
+def _separate_default_keys(callers: Mapping[str, Caller]) -> dict[str, Caller]:
+    """A cache hit confirms a guess of a prompt, so only keys that the operator has grouped under a name may share."""
+    keys = [digest for digest, caller in callers.items() if caller.tenant == DEFAULT_TENANT]
+    return {digest: replace(callers[digest], has_private_cache=True) for digest in keys} if len(keys) > 1 else {}
 
 
 def _key_digest(key: str, node: Node, tenant: str) -> str:

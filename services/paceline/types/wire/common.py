@@ -263,7 +263,7 @@ def to_open(opening: SessionOpen) -> common_pb2.SessionOpen:
         images=[common_pb2.ImageSpan(**image._asdict()) for image in opening.images],
         sampling=to_sampling(opening.sampling),
         trace=to_trace(opening.trace),
-        without_continuations=not opening.continuations,
+        without_continuations=not opening.continuations or bool(opening.history_owner),
     )
 
 
@@ -280,7 +280,7 @@ def from_open(message: common_pb2.SessionOpen) -> SessionOpen:
         tokens=tuple(message.tokens),
         sampling=from_sampling(message.sampling),
         trace=from_trace(message.trace),
-        continuations=not message.without_continuations,
+        continuations=not message.without_continuations or bool(message.history_owner),
         prediction=(*message.prediction, *message.prediction_variants),
         rewritten_prompt=tuple(message.rewritten_prompt[:MAX_REWRITTEN_TOKENS]),
         images=_from_image_spans(message.images, message.prompt_len),

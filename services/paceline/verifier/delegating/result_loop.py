@@ -52,7 +52,7 @@ class ResultLoop:
             try:
                 await asyncio.gather(*tasks)
             except EngineFailed as error:
-                self._report(*self._verifier.fail(), repr(error))
+                self._report(*self._verifier.fail(), type(error).__name__)
                 raise
             finally:
                 for task in tasks:

@@ -154,7 +154,7 @@ class StepLoop:
             # A stuck engine may still write to the freed KV pages, but no further step is planned after a timeout.
             output = self._verifier.fail(plan, self._clock())
             log.exception("step %d failed; its %d sessions must be reopened", plan.step_id, output.num_rounds)
-            send_results = partial(self._report, step, output, self._clock() - started_s, repr(error))
+            send_results = partial(self._report, step, output, self._clock() - started_s, type(error).__name__)
             if isinstance(error, TimeoutError | EngineFailed):
                 send_results()
                 raise EngineFailed(f"step {plan.step_id}: {error}") from error

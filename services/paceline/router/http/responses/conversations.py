@@ -2,6 +2,8 @@
 
 A response has two entries of JSON: its output items, and everything else with all the input that led to it. A client
 that refers only to items thus never loads a whole conversation, and a chain of responses has no link that could expire.
+
+Only the API key that made a response can read it, because ids can be guessed, and appear in traces and logs.
 """
 
 import json
@@ -17,6 +19,7 @@ from paceline.router.http.responses.history import Item, locate_items
 from paceline.router.http.responses.stores import MemoryStore, RedisStore, Store
 from paceline.router.request_warnings import Warnings
 from paceline.router.shared_state import redis_url
+from paceline.router.tenants.auth import Caller
 from paceline.router.validation import check_count
 from paceline.runtime.http.large_json import dump_pieces
 from paceline.runtime.threads.offload import offload
@@ -58,12 +61,12 @@ class Conversations:
                 return RESPONSE_PREFIX
         return unique_response_prefix()
 
-    async def keep(self, tenant: str, recalled: Recalled, response: Item, warnings: Warnings) -> bool:
+    async def keep(self, caller: Caller, recalled: Recalled, response: Item, warnings: Warnings) -> bool:
         """Store a response and return True, or add a warning."""
         try:
-            entries = await offload(tenant, partial(_entries, recalled, response))
+            entries = await offload(caller.tenant, partial(_entries, recalled, response))
             if sum(map(len, entries.values())) <= self._max_bytes:
-                await self._store.write(tenant, entries)
+                await self._store.write(caller.tenant, {_owned(caller, key): data for key, data in entries.items()})
                 return True
             reason = f"the conversation exceeds {self._max_bytes} bytes"
         except (Overloaded, Unavailable) as error:
@@ -71,57 +74,64 @@ class Conversations:
         warnings.add("not_stored", "store", f"No later request can refer to this response, because {reason}.")
         return False
 
-    async def recall(self, tenant: str, body: Mapping[str, Any]) -> Recalled:
-        """Raises InvalidRequest if the tenant has no response that the body refers to."""
+    async def recall(self, caller: Caller, body: Mapping[str, Any]) -> Recalled:
+        """Raises InvalidRequest if the caller has no response that the body refers to."""
         if isinstance(items := body.get("input"), list):
             check_count("input", len(items))
-            body = {**body, "input": await self._dereference(tenant, items)}
+            body = {**body, "input": await self._dereference(caller, items)}
         if (previous_id := body.get("previous_response_id")) is None:
             return Recalled(body)
         if not isinstance(previous_id, str):
             raise InvalidRequest("previous_response_id", expected="a string", got=previous_id, code="invalid_type")
-        if (previous := await self._load(tenant, previous_id)) is None:
-            raise self._miss(tenant, "previous_response_id", previous_id, "previous_response_not_found")
+        if (previous := await self._load(caller, previous_id)) is None:
+            raise self._miss(caller.tenant, "previous_response_id", previous_id, "previous_response_not_found")
         return Recalled(body, [*previous["input"], *previous["output"]])
 
-    async def get(self, tenant: str, response_id: str) -> dict[str, Any]:
-        if (response := await self._load(tenant, response_id)) is None:
-            raise NotFound(self._why_missing(tenant, response_id))
+    async def get(self, caller: Caller, response_id: str) -> dict[str, Any]:
+        if (response := await self._load(caller, response_id)) is None:
+            raise NotFound(self._why_missing(caller.tenant, response_id))
         del response["input"]
         return response
 
-    async def delete(self, tenant: str, response_id: str) -> None:
-        if not any(await self._read(tenant, _keys(response_id))):
-            raise NotFound(self._why_missing(tenant, response_id))
-        await self._store.delete(tenant, _keys(response_id))
+    async def delete(self, caller: Caller, response_id: str) -> None:
+        keys = _keys(response_id)
+        if not any(await self._read(caller, keys)):
+            raise NotFound(self._why_missing(caller.tenant, response_id))
+        await self._store.delete(caller.tenant, [*keys, *(_owned(caller, key) for key in keys)])
 
     async def close(self) -> None:
         await self._store.close()
 
-    async def _read(self, tenant: str, keys: Sequence[str]) -> Sequence[bytes | None]:
-        return await self._store.read(tenant, keys) if self.keeps(tenant) else [None] * len(keys)
+    async def _read(self, caller: Caller, keys: Sequence[str]) -> Sequence[bytes | None]:
+        if not self.keeps(caller.tenant):
+            return [None] * len(keys)
+        own = await self._store.read(caller.tenant, [_owned(caller, key) for key in keys])
+        if not caller.key_id or None not in own:
+            return own
+        unowned = await self._store.read(caller.tenant, keys)  # 0.6.0 stored responses for the whole tenant
+        return [first or second for first, second in zip(own, unowned, strict=True)]
 
-    async def _load(self, tenant: str, response_id: str) -> dict[str, Any] | None:
-        rest, output = await self._read(tenant, _keys(response_id))
+    async def _load(self, caller: Caller, response_id: str) -> dict[str, Any] | None:
+        rest, output = await self._read(caller, _keys(response_id))
         if rest is None or output is None:
             return None
         return await offload(
-            tenant, lambda: {**json.loads(rest), "output": json.loads(output)}, num_bytes=len(rest) + len(output)
+            caller.tenant, lambda: {**json.loads(rest), "output": json.loads(output)}, num_bytes=len(rest) + len(output)
         )
 
-    async def _dereference(self, tenant: str, items: list[Any]) -> list[Any]:
+    async def _dereference(self, caller: Caller, items: list[Any]) -> list[Any]:
         references = {index: str(item.get("id")) for index, item in enumerate(items) if _is_reference(item)}
         if not references:
             return items
         keys = list({_output_key(response_id_of_item(item_id)) for item_id in references.values()})
-        outputs = list(filter(None, await self._read(tenant, keys)))
-        known = await offload(tenant, partial(_items_by_id, outputs), num_bytes=sum(map(len, outputs)))
+        outputs = list(filter(None, await self._read(caller, keys)))
+        known = await offload(caller.tenant, partial(_items_by_id, outputs), num_bytes=sum(map(len, outputs)))
         seen = {str(item.get("id")) for item in items if isinstance(item, dict) and not _is_reference(item)}
         items = items.copy()
         num_chars = 0
         for index, item_id in references.items():
             if item_id not in known:
-                raise self._miss(tenant, f"input.{index}.id", item_id, "item_not_found")
+                raise self._miss(caller.tenant, f"input.{index}.id", item_id, "item_not_found")
             if item_id in seen:
                 problem = f"the input has the item {quoted(item_id)} more than once"
                 raise InvalidRequest(f"input.{index}.id", problem=problem, hint="send each item once")
@@ -140,9 +150,12 @@ class Conversations:
         if not self.keeps(tenant):
             cause = "this server stores none of your responses"
         elif self._config.response_store.shared:
-            cause = "it has expired, or was never stored"
+            cause = "it has expired, or was not stored with this API key"
         else:
-            cause = "it has expired, was never stored, or is on another router (see router.response_store.shared)"
+            cause = (
+                "it has expired, was not stored with this API key, or is on another router "
+                "(see router.response_store.shared)"
+            )
         return f"{quoted(missing_id)} was not found: {cause}"
 
 
@@ -150,6 +163,10 @@ def has_references(body: Mapping[str, Any]) -> bool:
     """Whether the body needs ``Conversations.recall`` before it can be parsed."""
     items = body.get("input")
     return body.get("previous_response_id") is not None or (isinstance(items, list) and any(map(_is_reference, items)))
+
+
+def _owned(caller: Caller, key: str) -> str:
+    return f"{caller.key_id}/{key}" if caller.key_id else key
 
 
 def _keys(response_id: str) -> tuple[str, str]:

@@ -12,6 +12,7 @@ from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.responses.builder import ResponseBuilder
 from paceline.router.http.responses.conversations import Conversations, Recalled, has_references
 from paceline.router.http.responses.request import parse_response
+from paceline.router.tenants.auth import Caller
 from paceline.runtime.threads.offload import offload
 from paceline.types.response_ids import RESPONSE_PREFIX
 
@@ -21,27 +22,27 @@ class _ResponsesEndpoint(Endpoint):
     conversations: Conversations
 
     async def read(
-        self, read_body: ReadBody, tenant: str, unknown_fields: UnknownFields
+        self, read_body: ReadBody, caller: Caller, unknown_fields: UnknownFields
     ) -> tuple[ParsedRequest, MakeOutput]:
         def parse_if_complete(body: Mapping[str, Any]) -> tuple[Mapping[str, Any], ParsedRequest | None]:
             return body, None if has_references(body) else self.parse(body, unknown_fields)
 
         async with read_body(parse_if_complete) as (body, complete):
             if complete is None:
-                recalled = await self.conversations.recall(tenant, body)
+                recalled = await self.conversations.recall(caller, body)
                 parse = partial(parse_response, recalled.body, self._field_filter(unknown_fields), recalled.history)
-                parsed = await offload(tenant, parse)
+                parsed = await offload(caller.tenant, parse)
             else:
                 recalled, parsed = Recalled(body), complete
-        if recalled.body.get("store") is False or not self.conversations.keeps(tenant):
+        if recalled.body.get("store") is False or not self.conversations.keeps(caller.tenant):
             return parsed, partial(self._output, recalled.body)
-        return parsed, partial(self._stored_output, tenant, recalled)
+        return parsed, partial(self._stored_output, caller, recalled)
 
     async def _stored_output(
-        self, tenant: str, recalled: Recalled, chat: CompletionBuilder, parsed: ParsedRequest, chosen_id: str
+        self, caller: Caller, recalled: Recalled, chat: CompletionBuilder, parsed: ParsedRequest, chosen_id: str
     ) -> Output:
-        id_prefix = await self.conversations.id_prefix(tenant, chosen_id) if chosen_id else self.id_prefix
-        keep = partial(self.conversations.keep, tenant, recalled, warnings=parsed.warnings)
+        id_prefix = await self.conversations.id_prefix(caller.tenant, chosen_id) if chosen_id else self.id_prefix
+        keep = partial(self.conversations.keep, caller, recalled, warnings=parsed.warnings)
         builder = ResponseBuilder(chat, parsed, recalled.body, id_prefix, keep)
         return Output(id_prefix, builder, builder.store)
 

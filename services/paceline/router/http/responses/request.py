@@ -104,6 +104,7 @@ def parse_response(
         translation.add_message("instructions", role="system", content=parsed.instructions)
     add_input(translation, items, tools)
     chat["tool_choice"] = tools.to_chat_choice(parsed.tool_choice)
+    chat["metadata"] = parsed.metadata
     chat["max_completion_tokens"] = parsed.max_output_tokens
     chat["response_format"] = _to_response_format(parsed.text.format if parsed.text else None, field_filter)
     chat["verbosity"] = parsed.text.verbosity if parsed.text else None

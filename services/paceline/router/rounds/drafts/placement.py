@@ -183,6 +183,8 @@ class DraftPlacement:
         return worker, worker.info.version_of(drafter, self._versions(session), verifier)
 
     def _versions(self, session: Session) -> list[str]:
+        if session.spec.sampling.relaxed_acceptance is not None:  # it could output what they learned from others
+            return []
         return self._steering.versions_for(session.session_id, Scope(ANY, session.model.model_id, session.spec.tenant))
 
     def _limits(self, session: Session, address: str, drafter: DrafterInfo) -> DraftLimits:

@@ -72,6 +72,7 @@ class SessionSpec:
     rewritten_prompt: tuple[int, ...] = ()  # see SessionOpen
     special_stops: tuple[str, ...] = ()  # the special tokens that its stop strings depend on
     cache_salt: str = ""  # see ``digest_cache_salt``
+    history_owner: str = ""  # see ``Request``
     retry_number: int = 0  # earlier calls that may have opened this session, at epochs that the client never saw
     images: tuple[PromptImage, ...] = ()  # in the order of the prompt
     omitted_images: tuple[OmittedImage, ...] = ()
