@@ -3,7 +3,7 @@
 # Only the chart's CPU images, for one architecture:
 #   PLATFORMS=linux/amd64 docker buildx bake --file deploy/docker/docker-bake.hcl --push cpu
 variable "REPOSITORY" { default = "localhost/paceline" }
-variable "TAG" { default = "0.6.0" }
+variable "TAG" { default = "0.7.0" }
 variable "PLATFORMS" { default = "linux/amd64,linux/arm64" }
 
 group "cpu" {
