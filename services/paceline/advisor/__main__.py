@@ -17,22 +17,20 @@ from paceline.advisor.report.html import render_html
 from paceline.advisor.report.terminal import render_text
 from paceline.advisor.store import open_store
 from paceline.engine.loader import cache_folder
-from paceline.evaluation.report_file import check_destination
+from paceline.files import output_kinds
+from paceline.files.outputs import FileKind, write_output
 from paceline.runtime.machine.heap import loading
 from paceline.runtime.threads.compute import limit_openmp_spinning
 from paceline.terminal.errors import Failure, exit_code_of, handle_cli_errors
 from paceline.terminal.internal_errors import report_internal_errors
 from paceline.terminal.progress import percent_progress
 from paceline.terminal.table import printable
+from paceline.types.errors import InvalidRequest
 
 STORE_FILE = "advise.sqlite3"
 
 
-@handle_cli_errors
 def run(options: Options) -> None:
-    for option, path in (("--json", options.json_file), ("--html", options.html_file)):
-        if path is not None:
-            check_destination(path, (options.prompts, options.gpu_report), option)
     try:
         advice = _advise(options)
     except KeyboardInterrupt:
@@ -43,9 +41,9 @@ def run(options: Options) -> None:
     record = asdict(advice) | {"settings": {system: asdict(emitted) for system, emitted in settings.items()}}
     problems = []
     if options.json_file is not None:
-        problems += _write(options.json_file, json.dumps(record, indent=1) + "\n")
+        problems += _write("--json", options.json_file, output_kinds.ADVICE_REPORT, json.dumps(record, indent=1) + "\n")
     if options.html_file is not None:
-        problems += _write(options.html_file, render_html(advice))
+        problems += _write("--html", options.html_file, output_kinds.ADVICE_PAGE, render_html(advice))
     if options.emit is not None:
         click.echo(settings[options.emit].text.rstrip("\n"))
         if not settings[options.emit].supported:
@@ -71,10 +69,12 @@ def _log(line: str) -> None:
     sys.stderr.write(printable(line) + "\n")  # through sys.stderr, which the progress bar redirects
 
 
-def _write(path: Path, text: str) -> list[str]:
+def _write(option: str, path: Path, kind: FileKind, text: str) -> list[str]:
     """Return the problem, if any, so that one failure does not cost the other outputs."""
     try:
-        path.write_bytes(text.encode(errors="backslashreplace"))
+        write_output(option, path, kind, text.encode(errors="backslashreplace"))
+    except InvalidRequest as error:
+        return [str(error)]
     except OSError as error:
         return [f"cannot write {path}: {error.strerror}"]
     _log(f"wrote {path}")
@@ -82,7 +82,7 @@ def _write(path: Path, text: str) -> list[str]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    return exit_code_of(lambda: run(command.run(argv)))
+    return exit_code_of(handle_cli_errors(lambda: run(command.run(argv))))
 
 
 if __name__ == "__main__":

@@ -3,14 +3,17 @@
 import math
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import click
 
 from paceline.advisor.emit import SYSTEMS
 from paceline.config.common import WEIGHTS
+from paceline.files import output_kinds
 from paceline.files.prompts import PromptFormat
 from paceline.local.gpu.cards import CARDS
 from paceline.runtime.programs.arguments import Command
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.runtime.programs.prompt_options import prompt_format_options
 
 DEFAULT_LOADS = (1, 8, 32)
@@ -63,8 +66,6 @@ class Options:
                 self.device != "cpu" and not on_gpu
             ),
             "--hourly-price must be a finite number": not math.isfinite(self.hourly_price or 0),
-            "--json and --html must be different files": self.json_file is not None
-            and self.json_file == self.html_file,
         }
         for message, applies in conflicts.items():
             if applies:
@@ -122,19 +123,32 @@ class Options:
 @click.option("--gpu-report", type=_PATH, metavar="FILE", help="Read step times from the report of `make gpu`.")
 @click.option("--device", default="cpu", help="Device that generates and scores the answers: cpu, cuda or cuda:N.")
 @click.option("--threads", type=click.IntRange(1, 512), help="Number of CPU threads.  [default: all cores]")
-@click.option("--json", "json_file", type=_PATH, metavar="FILE", help="Write the results to FILE as JSON.")
-@click.option("--html", "html_file", type=_PATH, metavar="FILE", help="Write a report with plots to FILE.")
+@click.option(
+    "--json",
+    "json_file",
+    type=OutputPath(output_kinds.ADVICE_REPORT),
+    metavar="FILE",
+    help="Write the results to FILE as JSON.",
+)
+@click.option(
+    "--html",
+    "html_file",
+    type=OutputPath(output_kinds.ADVICE_PAGE),
+    metavar="FILE",
+    help="Write a report with plots to FILE.",
+)
 @click.option(
     "--emit",
     type=click.Choice(SYSTEMS),
     help="Print the recommendation as that system's settings. The tables then go to stderr.",
 )
 @click.option("--resume/--no-resume", default=True, help="Save answers and scores for a week, and reuse saved ones.")
-def command(**options: object) -> Options:
+def command(**options: Any) -> Options:
     """Predict what speculative decoding gains on PROMPTS, and recommend a drafter. Needs no cluster.
 
     PROMPTS is a file or a folder of JSON, CSV or text files. Each file of a folder is a kind of prompt, as is each
     category of a single file. The target answers them once, and every candidate is scored against those answers.
     N-gram lookup is always a candidate.
     """
-    return Options(**options)  # type: ignore[arg-type]  # click has converted each to its field's type
+    check_outputs(options["prompts"], options["gpu_report"])
+    return Options(**options)

@@ -15,10 +15,13 @@ from typing import Any
 
 from paceline.datasets.layout import shard_name
 from paceline.datasets.manifest import VERSION, CacheSpec
+from paceline.files.atomic import PRIVATE_FILE, PRIVATE_FOLDER
+from paceline.files.output_kinds import CACHE_MARKER, TARGET_CACHE
+from paceline.files.outputs import check_output
 from paceline.types.errors import Described, InvalidRequest, reason_of
 from paceline.types.format_version import check_format_version
 
-MARKER_FILE = "paceline-cache.json"
+MARKER_FILE = CACHE_MARKER
 _SHARD_NAME = re.compile(r"shard-(\d{5,})\.bin")
 
 
@@ -51,7 +54,7 @@ def claim_shard(main: Path, roots: Sequence[Path]) -> int:
         with contextlib.suppress(FileExistsError):
             if root != main.resolve():
                 (main / name).symlink_to(root / name)
-            (root / name).touch(exist_ok=False)
+            (root / name).touch(PRIVATE_FILE, exist_ok=False)
             return shard_id
         shard_id += 1
 
@@ -74,13 +77,10 @@ def read_cache_id(folder: Path) -> str | None:
 
 
 def _read_or_create_marker(folder: Path, marker: dict[str, Any]) -> dict[str, Any]:
-    folder.mkdir(parents=True, exist_ok=True)
+    folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
     if (existing := _read_marker(folder)) is not None:
         return existing
-    files = sorted(name for name in os.listdir(folder) if not name.startswith("."))
-    if files and _read_marker(folder) is None:  # another writer may have created the marker meanwhile
-        got = Described(f"{folder}, which contains {files[0]}")
-        raise InvalidRequest("folder", expected="an empty folder, or one that belongs to this cache", got=got)
+    check_output("folder", folder, TARGET_CACHE)
     staging = folder / f".{MARKER_FILE}.{uuid.uuid4().hex}"
     staging.write_text(json.dumps({"version": VERSION, **marker}, indent=2, sort_keys=True) + "\n")
     with contextlib.suppress(FileExistsError):  # another writer won the race

@@ -1,5 +1,6 @@
 """Plots of conditional and cumulative acceptance by draft position."""
 
+import io
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -7,6 +8,8 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from paceline.evaluation.report import Evaluation
+from paceline.files.output_kinds import EVALUATION_DPI, EVALUATION_HEIGHT_INCHES, EVALUATION_PLOT
+from paceline.files.outputs import write_output
 from paceline.speculation.figures import AcceptanceStats
 
 Curve = Callable[[AcceptanceStats], Sequence[float | None]]
@@ -24,7 +27,7 @@ def draw(evaluation: Evaluation, folder: Path) -> list[Path]:
 
 def _plot(evaluation: Evaluation, path: Path, label: str, curve: Curve) -> Path:
     domains = evaluation.domains
-    figure = Figure(figsize=(3.2 * len(domains) + 0.8, 3.2), layout="constrained")
+    figure = Figure(figsize=(3.2 * len(domains) + 0.8, EVALUATION_HEIGHT_INCHES), layout="constrained")
     FigureCanvasAgg(figure)
     panels = figure.subplots(1, len(domains), sharey=True, squeeze=False)[0]
     for panel, domain in zip(panels, domains, strict=True):
@@ -35,5 +38,6 @@ def _plot(evaluation: Evaluation, path: Path, label: str, curve: Curve) -> Path:
         panel.grid(alpha=0.3)
     panels[0].set_ylabel(label)
     panels[-1].legend(fontsize="small")
-    figure.savefig(path, dpi=150)
+    figure.savefig(png := io.BytesIO(), format="png", dpi=EVALUATION_DPI)
+    write_output("--plots", path, EVALUATION_PLOT, png.getvalue())
     return path

@@ -8,9 +8,11 @@ import json
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
+from paceline.files.atomic import PRIVATE_FILE
 from paceline.types.errors import InvalidRequest, Unavailable, reason_of
 from paceline.types.format_version import check_format_version
 
@@ -83,10 +85,12 @@ class CompletionLog:
 
     def __init__(self, path: Path, settings: Mapping[str, Any]) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
-        self._file = path.open("ab", buffering=0)
+        self._file = open(path, "ab", buffering=0, opener=partial(os.open, mode=PRIVATE_FILE))  # noqa: SIM115
         try:
             self._lock(path)
             if self._file.tell() == 0:
+                if path.is_file():  # an empty file may have been there
+                    path.chmod(PRIVATE_FILE)
                 self._write_line({_VERSION_KEY: FORMAT_VERSION, **settings})
             stored = load(path)
             _check_settings(path, stored.settings, json.loads(json.dumps(dict(settings))))

@@ -11,7 +11,7 @@ from typing import Protocol
 from paceline.config.learner import LearnerConfig
 from paceline.learner.attempts import Attempts
 from paceline.learner.responses import Census
-from paceline.learner.run import CycleResult, Origin, Run, caches_by_age, remove
+from paceline.learner.run import OWN_NAME, CycleResult, Origin, Run, caches_by_age, remove
 from paceline.learner_store.folder import LearningFolder, checkpoint_files, checksum
 from paceline.learner_store.state import HEARTBEAT_S, LearningState
 from paceline.learner_store.traffic import MAX_FILES, TrafficFile, list_traffic
@@ -114,7 +114,7 @@ class Learner:
         kept.update(folder.versions / version.model_id for version in state.versions)
         kept.update(folder.trials / version.model_id for version in state.live)
         for parent in (folder.runs, folder.caches, folder.versions, folder.trials):
-            remove(*(set(parent.iterdir()) - kept))
+            remove(*(path for path in set(parent.iterdir()) - kept if OWN_NAME.fullmatch(path.name)))
         for file in (*list_traffic(folder.traffic), *list_traffic(run.path)):
             if not state.opted_in([file.tenant]):
                 file.path.unlink(missing_ok=True)

@@ -1,5 +1,6 @@
 """The on-disk state of a training cycle. The learner polls it for progress, and a restarted cycle resumes from it."""
 
+import re
 import shutil
 from pathlib import Path
 from typing import ClassVar, Self
@@ -8,6 +9,8 @@ from paceline.config.base import StrictConfig
 from paceline.files.atomic import write_atomically
 from paceline.learner_store.folder import LearningFolder
 from paceline.learner_store.state import Version
+
+OWN_NAME = re.compile(r"\d{6,}|learned-\d+(-[0-9a-f]{8})?")  # of a cycle or a version; others are the user's
 
 
 class RunRecord(StrictConfig):
@@ -79,7 +82,7 @@ class Run:
 
 def caches_by_age(folder: LearningFolder) -> list[tuple[Path, CacheSummary]]:
     """Return the complete caches, newest first."""
-    paths = sorted(folder.caches.iterdir(), reverse=True)
+    paths = sorted((path for path in folder.caches.iterdir() if OWN_NAME.fullmatch(path.name)), reverse=True)
     return [(path, summary) for path in paths if (summary := CacheSummary.read(path)) is not None]
 
 

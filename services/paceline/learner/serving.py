@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from paceline.config.learner import LearnerConfig
+from paceline.files import output_kinds
+from paceline.files.outputs import check_output
 from paceline.learner.loop import NO_TENANTS, Learner
 from paceline.learner.run import Run, remove
 from paceline.learner_store.folder import PRIVATE, LearningFolder
@@ -57,10 +59,9 @@ def serve(config: LearnerConfig, *, supervised: bool = False) -> None:
 def owning(config: LearnerConfig) -> Iterator[LearningState]:
     """Lock the folder, and publish the settings that routers and draft workers read from it."""
     folder, (model_id, base) = LearningFolder(config.folder), identity(config)
-    if not config.folder or (
-        not folder.state_file.exists() and {path.name for path in folder.root.glob("[!.]*")} - {"lost+found"}
-    ):
-        raise InvalidRequest("folder", expected="a new or empty folder, or a learner's", got=config.folder)
+    if not config.folder:
+        raise InvalidRequest("folder", expected=output_kinds.LEARNER_FOLDER.expected, got=config.folder)
+    check_output("folder", folder.root, output_kinds.LEARNER_FOLDER)
 
     def configure(state: LearningState) -> LearningState:
         if state.model_id and (state.model_id, state.base) != (model_id, base):

@@ -63,4 +63,4 @@ def _key(model: LocalModel) -> str:
 
 
 def _newest_first(parent: Path) -> list[Path]:
-    return sorted(parent.glob("*-adapted-*/"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
+    return sorted(parent.glob(f"*-adapted-{'[0-9a-f]' * 8}/"), key=lambda path: path.stat().st_mtime_ns, reverse=True)

@@ -25,7 +25,7 @@ from paceline.local.child import ChildState, Observer, ProcessSpec, StartFailed
 from paceline.local.drafter_trial import SPEED_VERDICTS, is_too_slow, wait_for_verdicts
 from paceline.local.orphans import reap_orphans
 from paceline.local.planner import ClusterPlanner, Trial
-from paceline.local.run_folder import RunFolder
+from paceline.local.run_folder import API_KEYS_FILE, RunFolder
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.supervisor import Supervisor
 from paceline.runtime.machine.ports import is_everywhere, require_free
@@ -370,7 +370,7 @@ class LocalCluster(LocalWorkers):
         }
         values = {"start_timeout_s": self._planner.ready_timeout_s, "metrics_token_file": self._metrics_token_file}
         if self.spec.api_keys:
-            values["api_keys_file"] = self._folder.add("api-keys.yaml", keys_file_text(self.spec.api_keys))
+            values["api_keys_file"] = self._folder.add(API_KEYS_FILE, keys_file_text(self.spec.api_keys))
         return self._process_spec("router", pools | values)
 
 

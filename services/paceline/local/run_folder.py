@@ -6,9 +6,13 @@ import tempfile
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from paceline.files.atomic import PRIVATE_FILE, PRIVATE_FOLDER, write_atomically
+from paceline.files.output_kinds import API_KEYS, SERVICE_CONFIG, TOKEN
+from paceline.files.outputs import FileKind, check_output, signed_yaml, stamp
 from paceline.runtime.machine.folders import marked_in_use, restore_private_folder
 
 CHECK_INTERVAL_S = 1.0
+API_KEYS_FILE = "api-keys.yaml"
 
 
 class RunFolder:
@@ -29,8 +33,15 @@ class RunFolder:
         self.write_missing()
         self._in_use.enter_context(marked_in_use(self.path))
 
+    def check(self, name: str) -> None:
+        """Raise InvalidRequest if a file of the user's has this name."""
+        if not self._is_temporary and (self.path / name).exists():
+            check_output("--log-dir", self.path / name, _kind_of(name))
+
     def add(self, name: str, text: str) -> str:
-        """Return the path of a private file that the next ``write_missing`` creates."""
+        """Return the path of a private file that the next ``write_missing`` creates. Raises InvalidRequest."""
+        if name not in self._texts:
+            self.check(name)
         self._texts[name] = text
         self._unwritten.add(name)
         return str((self.path / name).absolute())
@@ -40,7 +51,7 @@ class RunFolder:
         if self._is_temporary:
             restore_private_folder(self.path)
         else:
-            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.path.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
         for name, text in self._texts.items():
             if name in self._unwritten or not (self.path / name).exists():
                 self._write(name, text)
@@ -59,8 +70,10 @@ class RunFolder:
             shutil.rmtree(self.path, ignore_errors=True)
 
     def _write(self, name: str, text: str) -> None:
-        staged = self.path / f".{name}.new"  # a full disk must not leave half a file
-        staged.unlink(missing_ok=True)
-        staged.touch(mode=0o600, exist_ok=False)
-        staged.write_text(text, encoding="utf-8")
-        staged.replace(self.path / name)
+        kind = _kind_of(name)
+        write_atomically(self.path / name, text.encode() if kind is TOKEN else signed_yaml(text, kind), PRIVATE_FILE)
+        stamp(self.path / name, kind)
+
+
+def _kind_of(name: str) -> FileKind:
+    return API_KEYS if name == API_KEYS_FILE else SERVICE_CONFIG if name.endswith(".yaml") else TOKEN

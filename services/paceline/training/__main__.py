@@ -8,8 +8,10 @@ import click
 import torch
 
 from paceline.engine.loader import resolver
+from paceline.files import output_kinds
 from paceline.runtime.programs.arguments import Command, ListOption
 from paceline.runtime.programs.command import EXIT_INTERRUPTED, Progress, report_error
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.runtime.programs.process import on_stop_signals
 from paceline.training import quick as quick_run
 from paceline.training import setup
@@ -31,7 +33,12 @@ def _recipe_option(flag: str, text: str) -> Callable[[Callable[..., int]], Calla
 
 @click.command("paceline train", cls=Command)
 @click.option("--cache", "caches", type=Path, multiple=True, help="Target cache to train on. May be repeated.")
-@click.option("--out", type=Path, required=True, help="Run folder. The drafter is saved in its drafter/ subfolder.")
+@click.option(
+    "--out",
+    type=OutputPath(output_kinds.TRAINING_RUN),
+    required=True,
+    help="Run folder. The drafter is saved in its drafter/ subfolder.",
+)
 @click.option("--quick", is_flag=True, help="Generate prompts and capture a small target cache first, then train.")
 @click.option("--resume", is_flag=True, help="Resume the run in --out. Pass --model if its target has moved.")
 @click.option("--model", help="Target model: demo, a folder, a GGUF file or a Hugging Face id.  [default: demo]")
@@ -83,6 +90,7 @@ def command(
     """Train a drafter on a target cache."""
     if threads:
         torch.set_num_threads(threads)
+    check_outputs()  # before the processes meet, after which their leader writes
     if fields["steps"] is None and fields["minutes"] is None:
         fields["minutes"] = quick_run.QuickSettings().minutes if quick else _DEFAULT_MINUTES
     group = ProcessGroup.join(torch.device(device))

@@ -8,9 +8,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from paceline.files.outputs import check_output
 from paceline.runtime.programs.command import EXIT_INTERRUPTED, Progress
 from paceline.runtime.programs.interpreter import module_command
-from paceline.training.prompts import DOMAINS, write_prompts
+from paceline.training.prompts import DOMAINS, PROMPTS_FOLDER, write_prompts
 from paceline.types.errors import PacelineError, Unavailable
 
 CACHE_FOLDER = "cache"
@@ -39,6 +40,7 @@ def prepare_cache(
     run: Callable[[Sequence[str]], int] = subprocess.call,
 ) -> Path:
     """Capture whatever the run's target cache still lacks, and return its folder. Raises Unavailable or Interrupted."""
+    check_output("--out", out / "prompts", PROMPTS_FOLDER)
     paths = [write_prompts(out / "prompts", domain, settings.prompts, 0) for domain in DOMAINS]
     log(f"capturing the target's completions and hidden states for {settings.prompts * len(paths)} prompts")
     cache = out / CACHE_FOLDER

@@ -1,5 +1,6 @@
 """Builds the trainer for a new or a resumed run."""
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,8 @@ from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.layers.quantisation import RETIRED_DESCRIPTIONS, scheme_of
 from paceline.engine.loader import resolver
 from paceline.engine.loader.identity import fingerprint, is_same_model
+from paceline.files.atomic import remove_staged
+from paceline.files.output_kinds import TARGET_TABLES
 from paceline.runtime.programs.command import Progress
 from paceline.training.distributed import ProcessGroup
 from paceline.training.initialisation import extend_vocabulary, init_drafter
@@ -47,7 +50,8 @@ def start_run(recipe: Recipe, context: RunContext) -> Trainer:
     target = resolver.resolve(recipe.model, context.log)
     samples = SampleSet(context.caches, context.held_out)
     for stale in out.glob("targets*"):  # left over from a run whose drafter folder was deleted
-        stale.unlink()
+        if re.fullmatch(TARGET_TABLES, stale.name):
+            stale.unlink(missing_ok=True)
     if recipe.init_folder is None:
         drafter = _new_drafter(recipe, samples, target, context.log)
     else:
@@ -76,6 +80,9 @@ def resume_run(context: RunContext, model: str | None = None) -> Trainer:
         context, recipe, _load_drafter(folder, target), SampleSet(context.caches, context.held_out), target
     )
     trainer.resume()
+    if context.group.is_leader:
+        remove_staged(context.out)
+        remove_staged(folder)
     context.log(f"resuming after step {trainer.step}")
     return trainer
 

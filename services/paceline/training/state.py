@@ -7,6 +7,7 @@ from typing import Any, TextIO
 import torch
 from torch import Tensor
 
+from paceline.files.atomic import replacing
 from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
@@ -28,9 +29,8 @@ class TrainingState:
 
 def save(folder: Path, state: TrainingState) -> None:
     """Write the state atomically."""
-    staged = folder / f".{STATE_FILE}.staged"
-    torch.save({FORMAT_VERSION_KEY: FORMAT_VERSION, **vars(state)}, staged)
-    staged.replace(folder / STATE_FILE)
+    with replacing(folder / STATE_FILE) as staged:
+        torch.save({FORMAT_VERSION_KEY: FORMAT_VERSION, **vars(state)}, staged)
 
 
 def load(folder: Path) -> TrainingState:

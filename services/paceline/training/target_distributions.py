@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
+from paceline.files.atomic import PRIVATE_FILE
 
 _TOP_K = 32
 _CHUNK_ROWS = 128
@@ -61,6 +62,7 @@ class TargetDistributions:
 
 
 def _memmap(path: Path, dtype: np.dtype[np.void] | np.dtype[np.uint8], count: int) -> NDArray[np.void]:
+    path.touch(PRIVATE_FILE)  # the likeliest tokens spell out the samples
     with path.open("ab") as file:
         file.truncate(count * dtype.itemsize)
     return np.memmap(path, dtype, "r+", shape=(count,))

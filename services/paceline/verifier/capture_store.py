@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import logging
 import queue
+import re
 import shutil
 import threading
 import time
@@ -13,6 +14,8 @@ from pathlib import Path
 
 from paceline.datasets import CacheSpec, Sample, TargetCacheWriter, seal
 from paceline.datasets.layout import MANIFEST_FILE
+from paceline.files.atomic import PRIVATE_FOLDER
+from paceline.files.output_kinds import CACHE_MARKER
 from paceline.types.errors import PacelineError
 
 log = logging.getLogger(__name__)
@@ -36,7 +39,7 @@ class CacheRotation:
         self._writer: TargetCacheWriter | None = None
         self._path = folder
         self._cache_bytes = self._num_samples = 0
-        folder.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
         for path in self._caches():  # seal those that a killed process left open
             if not (path / MANIFEST_FILE).exists() and not _in_use(path):
                 _seal(path)
@@ -68,7 +71,7 @@ class CacheRotation:
         while True:
             path = self._folder / f"{number:06d}"
             with contextlib.suppress(FileExistsError):
-                path.mkdir()
+                path.mkdir(PRIVATE_FOLDER)
                 return path
             number += 1
 
@@ -84,7 +87,9 @@ class CacheRotation:
                 del sizes[path]
 
     def _caches(self) -> Iterator[Path]:
-        return (path for path in sorted(self._folder.iterdir()) if path.is_dir() and path.name.isdecimal())
+        """Any other folder is the user's, even if its name is a number."""
+        numbered = (path for path in sorted(self._folder.iterdir()) if re.fullmatch(r"[0-9]{6,}", path.name))
+        return (path for path in numbered if not path.is_symlink() and (path / CACHE_MARKER).is_file())
 
 
 @dataclass(slots=True)

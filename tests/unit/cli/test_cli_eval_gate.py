@@ -179,7 +179,7 @@ def test_invalid_options_are_refused_before_any_request(cluster):
     cluster.refuses("--scorer json-schema", "--schema")
     cluster.refuses("--answers set.jsonl", "require --scorer")
     cluster.refuses("--json missing/out.json", "an existing folder")
-    cluster.refuses("--json set.jsonl", "not an input")
+    cluster.refuses("--json set.jsonl", "is an input")
     write_set(a=1, b="1,5")
     cluster.refuses("--scorer numeric", "the reference of prompt 2")
     write_set(a=None)

@@ -134,3 +134,21 @@ def test_export_and_import_from_the_command_line(
         assert torch.equal(tensor, drafter.state_dict()[name]), name
     assert main(["export", str(tmp_path / "own"), str(tmp_path / "no"), "--format", "deepspec", *common]) == 2
     assert "draft_vocab_size" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("form", convert.FORMATS)
+def test_an_export_replaces_an_earlier_one_but_no_model_and_not_its_source(
+    tmp_path: Path, target: LocalModel, form: str
+) -> None:
+    checkpoint.save(own := tmp_path / "own", drafter := _drafter(FULL_VOCAB, target))
+    earlier = _export(tmp_path, drafter, form)  # without digests, as earlier releases wrote it
+
+    def export(out: Path) -> int:
+        return main(["export", str(own), str(out), "--format", form, "--model", str(target.folder)])
+
+    kept = {path: path.read_bytes() for path in (*own.iterdir(), *target.folder.iterdir())}
+    assert [export(out) for out in (earlier, earlier, target.folder, own)] == [0, 0, 2, 2]
+    (earlier / "model.safetensors").unlink()
+    (earlier / "model.safetensors").symlink_to(target.folder / "model.safetensors")
+    assert export(earlier) == 2
+    assert {path: path.read_bytes() for path in kept} == kept

@@ -233,3 +233,12 @@ def test_it_refuses_folders_that_are_not_its_own(tmp_path):
     ):
         with pytest.raises(InvalidRequest, match=message):
             Loop(tmp_path / folder, engine={"model": model})
+
+
+def test_it_keeps_what_the_user_put_in_its_folder(tmp_path):
+    loop = Loop(tmp_path)
+    mine = [tmp_path / name for name in ("versions/learned-1-backup", "runs/notes", "caches/old", "trials/a")]
+    for folder in mine:
+        folder.mkdir()
+    loop.tick()
+    assert all(folder.exists() for folder in mine)

@@ -192,3 +192,14 @@ def test_recipe_and_log_keep_their_released_keys(tmp_path: Path) -> None:
     assert stored.items() >= {"samples": 3, "floor": 0.5, "warm_up": 3, "clip": 2.0, "confidence_teaches": True}.items()
     assert Recipe.load(context.out) == recipe
     assert list(json.loads((context.out / "log.jsonl").read_text())) == ["step", "loss", "rate", "rows", "hits"]
+
+
+def test_a_run_keeps_the_users_files_whose_names_resemble_its_own(tmp_path: Path) -> None:
+    recipe, context = recipe_for(tmp_path), run_context(tmp_path)
+    context.out.mkdir()
+    mine = [context.out / name for name in ("targets.csv", "targets-2026.jsonl", ".state.pt.staged")]
+    for path in mine:
+        path.write_text("mine")
+    setup.start_run(recipe, context).save()
+    assert [path.read_text() for path in mine] == ["mine"] * 3
+    assert (context.out / "targets.bin").stat().st_mode & 0o777 == 0o600

@@ -1,5 +1,6 @@
 """Live capture stores what was served, only for tenants that opted in, within memory and disk budgets."""
 
+import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -210,3 +211,18 @@ def test_a_configuration_is_refused_by_name(tmp_path: Path) -> None:
     capture = build_capture(configured(folder=str(tmp_path / "c"), tenants=("*",)), engine())
     assert capture is not None
     assert capture.close().startswith("captured 0 sessions")
+
+
+def test_caches_are_private_and_rotation_keeps_the_users_numbered_folders(tmp_path: Path) -> None:
+    mine = [tmp_path / name / "notes" for name in ("2026", "000000", "20261224")]
+    for path in mine:
+        path.parent.mkdir()
+        path.write_text("mine")
+        os.utime(path.parent, (0, 0))
+    caches = CacheRotation(tmp_path, SPEC, retention_bytes=1)
+    for _ in range(3):
+        caches.write(sample(0))
+    caches.close()
+    assert [list(path.parent.iterdir()) for path in mine] == [[path] for path in mine]
+    (shard,) = tmp_path.glob("*/shard-*")
+    assert (shard.stat().st_mode & 0o777, shard.parent.stat().st_mode & 0o777) == (0o600, 0o700)

@@ -20,8 +20,10 @@ from paceline.evaluation.conversations import ConversationResult, PromptOptions,
 from paceline.evaluation.gate import Comparison, Tolerances, compare
 from paceline.evaluation.grading import Grader, Scores, load_answered_prompts, uses_references
 from paceline.evaluation.report import CONTINUATION, PLAIN, Case, Evaluation
-from paceline.evaluation.report_file import check_destination, write_report
+from paceline.evaluation.report_file import write_report
+from paceline.files import output_kinds
 from paceline.files.prompts import PromptFormat, load_prompts
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.runtime.programs.prompt_options import prompt_format_options
 from paceline.terminal.errors import INTERRUPTED, BadInput, Failure, Regression, handle_cli_errors
 from paceline.terminal.progress import Step, count_progress
@@ -75,11 +77,15 @@ def _tolerance_option(name: str, description: str) -> Callable[[Callable[..., No
 )
 @click.option("--markdown", is_flag=True, help="Print tables as Markdown.")
 @click.option(
-    "--json", "json_file", type=click.Path(path_type=Path), metavar="FILE", help="Write all results to FILE as JSON."
+    "--json",
+    "json_file",
+    type=OutputPath(output_kinds.EVALUATION_REPORT),
+    metavar="FILE",
+    help="Write all results to FILE as JSON.",
 )
 @click.option(
     "--plots",
-    type=click.Path(path_type=Path),
+    type=OutputPath(output_kinds.EVALUATION_PLOTS),
     metavar="FOLDER",
     help="Write PNG plots of acceptance by draft position to FOLDER.",
 )
@@ -165,8 +171,7 @@ def command(
     )
     if scorer is None and (answers is not None or answer_field or schema is not None):
         raise BadInput("--answers, --answer-field and --schema require --scorer")
-    if json_file is not None:
-        check_destination(json_file, (prompts, answers, schema))
+    check_outputs(prompts, answers, schema)
     prompt_format = replace(prompt_format, answer_field=answer_field or "", scored=uses_references(scorer))
     evaluation.prompts = _load_cases(prompts, prompt_format, answers, limit)
     grader = None if scorer is None else Grader(scorer, schema, evaluation)

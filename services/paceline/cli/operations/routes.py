@@ -5,16 +5,16 @@ from pathlib import Path
 
 import click
 
-from paceline.files.atomic import write_atomically
+from paceline.files import output_kinds
+from paceline.files.outputs import write_output
 from paceline.files.prompts import PromptFormat, load_prompts
 from paceline.router.routes import training
-from paceline.router.routes.classifier import read_classifier
 from paceline.router.routes.loading import load_routes, read_routes_config
 from paceline.router.routes.schema import RouteRule
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.runtime.programs.prompt_options import prompt_format_options
-from paceline.terminal.errors import BadInput, handle_cli_errors
+from paceline.terminal.errors import handle_cli_errors
 from paceline.terminal.table import printable, table
-from paceline.types.errors import InvalidRequest
 
 
 @click.group("routes")
@@ -50,7 +50,7 @@ def _others(fallbacks: tuple[str, ...], selected: str) -> str:
 @click.argument("prompts", type=click.Path(path_type=Path))
 @click.option(
     "--output",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=OutputPath(output_kinds.CLASSIFIER),
     required=True,
     metavar="FILE",
     help="Where to write the classifier. An earlier classifier is replaced.",
@@ -62,7 +62,7 @@ def train(*, prompts: Path, output: Path, prompt_format: PromptFormat) -> None:
 
     Accuracy is measured on a fifth of the prompts, held out. The saved classifier is then trained on all of them.
     """
-    _check_output(output)
+    check_outputs(prompts)
     examples = [training.Example(prompt.turns[-1], prompt.label) for prompt in load_prompts(prompts, prompt_format)]
     counts = Counter(example.label for example in examples)
     training.check_classes(counts)
@@ -75,15 +75,6 @@ def train(*, prompts: Path, output: Path, prompt_format: PromptFormat) -> None:
         click.echo(f"accuracy on {len(held_out)} held-out prompts: {accuracy:.1%}; commonest class: {baseline:.1%}")
     else:
         click.echo("too few distinct prompts to measure accuracy")
-    write_atomically(output, training.train(examples, classes).model_dump_json().encode())
+    classifier = training.train(examples, classes)
+    write_output("--output", output, output_kinds.CLASSIFIER, classifier.model_dump_json().encode())
     click.echo(printable(f"written: {output}"), err=True)
-
-
-def _check_output(output: Path) -> None:
-    if not output.parent.is_dir():
-        raise BadInput(f"--output: the folder {output.parent} does not exist")
-    if output.exists():
-        try:
-            read_classifier(output)
-        except InvalidRequest:
-            raise BadInput(f"--output: {output} exists and is not a classifier; choose another name") from None

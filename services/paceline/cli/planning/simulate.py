@@ -14,8 +14,11 @@ from paceline_client import AsyncClient
 
 from paceline.cli.common.ingress_tls import IngressTls, tls_options
 from paceline.config.loading import field_help, load
+from paceline.files import output_kinds
+from paceline.files.outputs import signed_yaml, write_output
 from paceline.files.prompts import Prompt, PromptFormat, read_prompts
 from paceline.files.traces import Trace, TraceFormat, read_trace
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.runtime.programs.prompt_options import prompt_format_options
 from paceline.scaling.capacity_simulator.profiling import NUM_PROMPTS, measure
 from paceline.scaling.capacity_simulator.simulation import SimulationResult, simulate
@@ -39,7 +42,6 @@ COLUMNS = {
     "gpu_hours": "GPU-h",
     "cost_per_million_tokens": "cost/Mtok",
 }
-_PATH = click.Path(path_type=Path)
 
 
 @click.command("simulate", epilog=f"\b\nKeys of the scenario file:\n{field_help(Sweep)}")
@@ -54,18 +56,23 @@ _PATH = click.Path(path_type=Path)
 @click.option("--explain", is_flag=True, help="Print the autoscaler's decisions for the chosen variant.")
 @click.option(
     "--plots",
-    type=_PATH,
+    type=OutputPath(output_kinds.SIMULATION_PLOTS),
     metavar="FOLDER",
     help="Write plots of all variants, and a timeline of the chosen one, to FOLDER.",
 )
-@click.option("--values", type=_PATH, metavar="FILE", help="Write Helm values for the chosen variant to FILE.")
+@click.option(
+    "--values",
+    type=OutputPath(output_kinds.HELM_VALUES),
+    metavar="FILE",
+    help="Write Helm values for the chosen variant to FILE.",
+)
 @click.option("--verifier-pool", default="main", show_default=True, help="Name of the verifier pool in --values.")
 @click.option("--draft-pool", default="main", show_default=True, help="Name of the draft pool in --values.")
 @click.option("--json", "as_json", is_flag=True, help="Print all results as JSON; null stands for infinity.")
 @click.option(
     "--measure",
     "prompts",
-    type=_PATH,
+    type=click.Path(path_type=Path),
     metavar="PROMPTS",
     help="Profile a running cluster with these prompts instead of simulating.",
 )
@@ -105,6 +112,7 @@ def command(
             nl=False,
         )
         return
+    check_outputs()
     if plots is not None:
         require("matplotlib", extra="eval")
     results = _run_variants(sweep, _print_json if as_json else _print_table)
@@ -123,7 +131,8 @@ def command(
         if chosen is None:
             raise Failure(f"{values} was not written; sweep over more workers, or lower `attainment`")
         sizes = helm_values(results[chosen].scenario, verifier_pool, draft_pool)
-        values.write_text(yaml.safe_dump(sizes, default_flow_style=None))
+        content = signed_yaml(yaml.safe_dump(sizes, default_flow_style=None), output_kinds.HELM_VALUES)
+        write_output("--values", values, output_kinds.HELM_VALUES, content)
 
 
 async def _measure_profile(address: str | None, tls: IngressTls, prompts: list[Prompt], k: int) -> Profile:

@@ -17,6 +17,9 @@ from paceline.audit.records import hash_tokens
 from paceline.audit.verification import STATUSES, verify
 from paceline.cli.provenance import render
 from paceline.cli.provenance.export import export
+from paceline.files import output_kinds
+from paceline.files.outputs import write_output
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
 from paceline.terminal.progress import count_progress
 from paceline.terminal.table import printable
@@ -40,12 +43,15 @@ from paceline.terminal.table import printable
     help="Check that these were the request's output tokens, which works even if the log keeps only hashes.",
 )
 @click.option(
-    "--html", type=click.Path(path_type=Path), metavar="FILE", help="Write the request to FILE as an HTML page."
+    "--html",
+    type=OutputPath(output_kinds.AUDIT_PAGE),
+    metavar="FILE",
+    help="Write the request to FILE as an HTML page.",
 )
 @click.option(
     "--export",
     "export_file",
-    type=click.Path(path_type=Path),
+    type=OutputPath(output_kinds.EVALUATION_SET),
     metavar="FILE",
     help="Write requests that were recorded with text to a new FILE, as prompts and references for `paceline eval`.",
 )
@@ -67,6 +73,7 @@ def command(
     """Show which model and version produced each token of a request. Without REQUEST_ID, list requests."""
     if not request_id and (html is not None or token_ids is not None):
         raise BadInput("--html and --token-ids require a REQUEST_ID")
+    check_outputs()
     if export_file is not None:
         _require_export_alone(verify_log, as_json, html is not None, token_ids is not None)
         export(export_file, folder, anchors=anchors, request_id=request_id, since=since, tenant=tenant)
@@ -97,7 +104,7 @@ def _write_page(responses: Sequence[AuditedResponse], path: Path) -> None:
     tenants = sorted({response.request["tenant"] for response in responses})
     if len(tenants) > 1:  # A page is made to be passed on.
         raise BadInput(printable(f"several tenants used this id ({', '.join(tenants)}); choose one with --tenant"))
-    path.write_text(render.html_page(responses), encoding="utf-8", errors="replace")
+    write_output("--html", path, output_kinds.AUDIT_PAGE, render.html_page(responses).encode(errors="replace"))
     click.echo(f"written: {path}", err=True)
 
 

@@ -1,7 +1,6 @@
 """``paceline audit --export``."""
 
 import json
-import os
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -10,7 +9,9 @@ import click
 from paceline.audit.evaluation_set import build_evaluation_set
 from paceline.audit.records import Record
 from paceline.cli.provenance import render
-from paceline.terminal.errors import BadInput, Failure
+from paceline.files.output_kinds import EVALUATION_SET
+from paceline.files.outputs import write_output
+from paceline.terminal.errors import Failure
 from paceline.terminal.table import printable
 
 
@@ -18,10 +19,6 @@ def export(
     path: Path, folder: Path, *, anchors: str | None, request_id: str | None, since: str | None, tenant: str | None
 ) -> None:
     """Write the selected requests to a new file as an evaluation set, and say what was left out."""
-    if os.path.lexists(path):
-        raise BadInput(printable(f"--export: {path} exists; delete it or choose another name"))
-    if not path.parent.is_dir():
-        raise BadInput(printable(f"--export: {path.parent} is not a folder"))
     if request_id:
         responses = render.look_up(folder, anchors, request_id, tenant)
     else:
@@ -30,24 +27,15 @@ def export(
     for reason, count in found.skipped.most_common():
         click.echo(printable(f"skipped {count}: {reason}"), err=True)
     if found.records:
-        _write_private(path, found.records)
+        # Escaped to ASCII, so that printing the file cannot control a terminal.
+        lines = "".join(json.dumps(record) + "\n" for record in found.records)
+        write_output("--export", path, EVALUATION_SET, lines.encode())
         click.echo(printable(f"exported {len(found.records)} of {len(responses)} requests to {path}"), err=True)
         _print_caveats(found.records)
     render.require_verified(response.findings for response in responses)
     if not found.records:
         cause = "every request was skipped" if responses else "no request matches"
         raise Failure(f"nothing was exported, because {cause}")
-
-
-def _write_private(path: Path, records: Sequence[Record]) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    try:
-        with open(descriptor, "w", encoding="ascii") as file:
-            # Escaped to ASCII, so that printing the file cannot control a terminal.
-            file.writelines(json.dumps(record) + "\n" for record in records)
-    except BaseException:
-        path.unlink()  # a partial set would look complete
-        raise
 
 
 def _print_caveats(records: Sequence[Record]) -> None:

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import sys
 import time
-from pathlib import Path
 from typing import Any
 
 import click
@@ -23,12 +22,15 @@ from paceline.config.common import WEIGHTS
 from paceline.engine.loader.defaults.template_advice import missing_template_advice
 from paceline.engine.loader.defaults.template_files import load_template
 from paceline.engine.loader.tokenizer import has_chat_template
+from paceline.files import output_kinds
 from paceline.local.cache import OWN
 from paceline.local.child import NEVER, ChildState, Observer, Restart, StartFailed
 from paceline.local.cluster import ClusterSpec, LocalCluster
+from paceline.local.run_folder import API_KEYS_FILE, RunFolder
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import configures_head
 from paceline.runtime.programs.command import exit_now
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.terminal.errors import INTERRUPTED, handle_cli_errors, require
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import Unavailable
@@ -159,7 +161,8 @@ from paceline.types.workers import AUTO
 )
 @click.option(
     "--log-dir",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=OutputPath(output_kinds.LOG_FOLDER),
+    metavar="DIRECTORY",
     help="Folder for process logs. [default: a temporary folder]",
 )
 @click.option("--restart/--no-restart", default=True, help="Restart workers that exit. [default: restart]")
@@ -189,6 +192,10 @@ def command(*, restart: bool, autoscale: bool, demo: bool, measure: bool | None,
     spec = public_api.with_key_from_environment(spec, lambda line: click.echo(line, err=True))
     if _is_default("grpc_port") and not _is_default("http_port"):
         spec = public_api.with_free_grpc_port(spec)
+    check_outputs()
+    for name, is_written in ((API_KEYS_FILE, spec.api_keys), ("learner.yaml", spec.learn)):
+        if is_written:  # otherwise a file of that name may well be the user's own input
+            RunFolder(spec.log_dir).check(name)
     measure = sys.stderr.isatty() if measure is None else measure
     color = stdout_uses_color(not no_color)
     sys.exit(asyncio.run(run(spec, demo=demo, color=color, measure=measure, autoscale=autoscale)))

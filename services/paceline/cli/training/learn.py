@@ -3,22 +3,30 @@
 import json
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import click
 
 from paceline.cli.common.delegate import exec_module
 from paceline.cli.operations.learning_status import learning_lines
+from paceline.files import output_kinds
 from paceline.learner_store.folder import LearningFolder
 from paceline.learner_store.identity import default_root
 from paceline.learner_store.state import LearningState
 from paceline.local.spec import SHIPPED
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.terminal.errors import BadInput, handle_cli_errors
 
 _folder_option = click.option("--folder", help="The learner's folder. [default: that of `paceline serve --learn`]")
 
 
 @click.group("learn", invoke_without_command=True)
-@click.option("--folder", help="Shared folder. Set `learn_folder` of routers and draft workers to the same path.")
+@click.option(
+    "--folder",
+    type=OutputPath(output_kinds.LEARNER_FOLDER),
+    metavar="FOLDER",
+    help="Shared folder. Set `learn_folder` of routers and draft workers to the same path.",
+)
 @click.option("--tenant", "tenants", multiple=True, help="A tenant that opted in, or `*` for all. Repeatable.")
 @click.option("--model", help="The target model that the cluster serves. [default: demo]")
 @click.option("--draft-model", help="The draft model that the cluster serves, which is then fine-tuned.")
@@ -33,7 +41,7 @@ _folder_option = click.option("--folder", help="The learner's folder. [default: 
 @handle_cli_errors
 def command(
     *,
-    folder: str | None,
+    folder: Path | None,
     tenants: tuple[str, ...],
     model: str | None,
     draft_model: str | None,
@@ -54,10 +62,11 @@ def command(
             "pass --folder, and a --tenant that opted in (`default` without API keys); "
             "for a local cluster, run `paceline serve --learn` instead"
         )
+    check_outputs()
     bundled = None if config else str(SHIPPED.get(model or "demo", ""))
     checkpoint = "" if drafter_checkpoint == "none" else drafter_checkpoint or bundled
     given = {
-        "folder": folder,
+        "folder": folder and str(folder),
         "tenants": tenants or None,
         "engine.model": model,
         "draft_model": "" if draft_model == "none" else draft_model,

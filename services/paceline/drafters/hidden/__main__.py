@@ -9,8 +9,12 @@ import torch
 
 from paceline.drafters.hidden import checkpoint, convert
 from paceline.engine.loader import resolver
+from paceline.engine.loader.checkpoint.model_files import CONFIG
+from paceline.files import output_kinds
+from paceline.files.outputs import stamp
 from paceline.runtime.programs.arguments import Group
 from paceline.runtime.programs.command import report_error
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.types.errors import PacelineError
 
 _DTYPES = {"bfloat16": torch.bfloat16, "float32": torch.float32}
@@ -27,7 +31,7 @@ command = Group("paceline drafter", help="Convert drafters to and from the check
 
 @command.command("export")
 @click.argument("folder", type=Path)
-@click.argument("out", type=Path)
+@click.argument("out", type=OutputPath(output_kinds.DRAFTER))
 @click.option(
     "--format", "layout", type=click.Choice(convert.FORMATS), default=convert.SPECULATORS, help="Format to write."
 )
@@ -36,22 +40,30 @@ command = Group("paceline drafter", help="Convert drafters to and from the check
 @_dtype_option
 def export_drafter(folder: Path, out: Path, *, layout: str, verifier: str | None, model: str, dtype: str) -> None:
     """Export the drafter in FOLDER to OUT, for vLLM speculators or DeepSpec."""
+    check_outputs(*folder.glob("*"))
     target = resolver.resolve(model, _log)
     drafter = convert.load_for_export(folder, target)
     convert.export(drafter, out, form=layout, verifier=verifier or str(target.folder), dtype=_DTYPES[dtype])
-    _log(out)
+    _finish(out)
 
 
 @command.command("import")
 @click.argument("folder", type=Path)
-@click.argument("out", type=Path)
+@click.argument("out", type=OutputPath(output_kinds.DRAFTER))
 @click.option("--int8", is_flag=True, help="Quantise the large matrices to 8 bits.")
 @_model_option
 @_dtype_option
 def import_drafter(folder: Path, out: Path, int8: bool, model: str, dtype: str) -> None:
     """Import the speculators, DeepSpec or EAGLE-3 drafter in FOLDER to OUT."""
+    check_outputs(*folder.glob("*"))
     drafter = convert.import_drafter(folder, resolver.resolve(model, _log))
     checkpoint.save(out, drafter, dtype=_DTYPES[dtype], int8=int8)
+    _finish(out)
+
+
+def _finish(out: Path) -> None:
+    stamp(out / CONFIG, output_kinds.DRAFTER_CONFIG)
+    stamp(out / checkpoint.WEIGHTS, output_kinds.DRAFTER_WEIGHTS)
     _log(out)
 
 

@@ -27,6 +27,7 @@ from paceline.engine.loader.checkpoint.model_files import CONFIG, pickled_files
 from paceline.engine.loader.checkpoint.weights import Weights, as_invalid_request, load_pickled
 from paceline.engine.loader.identity import fingerprint, is_same_model
 from paceline.engine.loader.resolver import LocalModel
+from paceline.files.atomic import replacing
 from paceline.types.errors import Described, InvalidRequest, Unsupported
 
 WEIGHTS = "model.safetensors"
@@ -193,9 +194,7 @@ def checkpoint_tensors(drafter: HiddenDrafter | EagleDrafter, dtype: torch.dtype
 def write(folder: Path, config: dict[str, object], tensors: dict[str, Tensor]) -> None:
     """Write ``config.json`` and ``model.safetensors``, each atomically."""
     folder.mkdir(parents=True, exist_ok=True)
-    staged = folder / f".{WEIGHTS}.staged"
-    save_file(tensors, staged, metadata={"format": "pt"})
-    staged.replace(folder / WEIGHTS)
-    staged = folder / f".{CONFIG}.staged"
-    staged.write_text(json.dumps(config, indent=2) + "\n")
-    staged.replace(folder / CONFIG)
+    # The config takes its place first, because it is what shows that the weights are Paceline's.
+    with replacing(folder / WEIGHTS) as staged_weights, replacing(folder / CONFIG) as staged_config:
+        save_file(tensors, staged_weights, metadata={"format": "pt"})
+        staged_config.write_text(json.dumps(config, indent=2) + "\n")

@@ -19,7 +19,6 @@ from paceline.terminal.table import printable
 _SPIN_COUNT = 50_000
 
 
-@handle_cli_errors
 def run(options: Options) -> None:
     limit_openmp_spinning(_SPIN_COUNT)  # before the training package sets its own
     with loading():  # importing torch takes seconds
@@ -45,7 +44,7 @@ def _deferred_signals() -> Iterator[threading.Event]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    return exit_code_of(lambda: run(command.run(argv)))
+    return exit_code_of(handle_cli_errors(lambda: run(command.run(argv))))
 
 
 if __name__ == "__main__":

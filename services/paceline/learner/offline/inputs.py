@@ -4,7 +4,6 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice
-from pathlib import Path
 from random import Random
 
 from paceline.engine.devices import require_device
@@ -78,16 +77,6 @@ def _check_options(options: Options) -> None:
     for option, name in (("--model", options.model), ("--draft-model", options.draft_model)):
         if resolver.is_fake(name) or (name in (SELF, NO_MODEL) and not os.path.isdir(name)):
             raise InvalidRequest(option, expected="a model with weights of its own", got=name)
-    if options.out is not None:
-        _check_out(options.out)
-
-
-def _check_out(out: Path) -> None:
-    if out.exists() and any(out.iterdir()):
-        raise InvalidRequest("--out", expected="a new or empty folder", got=str(out))
-    nearest = next(path for path in (out, *out.absolute().parents) if path.exists())
-    if not nearest.is_dir() or not os.access(nearest, os.W_OK):
-        raise InvalidRequest("--out", expected="a folder that can be written", got=str(out))
 
 
 def _read_prompts(options: Options, progress: Progress) -> list[Conversation]:

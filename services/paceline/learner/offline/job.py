@@ -13,7 +13,8 @@ import torch
 from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.tokenizer import served_files
-from paceline.files import completions
+from paceline.files import completions, output_kinds
+from paceline.files.outputs import check_output
 from paceline.learner.offline.budget import MAX_EPOCHS, MIN_CONVERSATIONS, Budget, held_out_conversations
 from paceline.learner.offline.generation import Interruptions, store_answers
 from paceline.learner.offline.inputs import Inputs, prepare_inputs
@@ -64,6 +65,7 @@ class _Job:
         outcome = self._evaluate(candidate, trained, held_out)
         if outcome.beats(outcome.before):
             if (out := self._options.out) is not None:
+                check_output("--out", out, output_kinds.ADAPTER)  # it may have been filled meanwhile
                 shutil.copytree(candidate, out, dirs_exist_ok=True)
                 outcome = replace(outcome, written=out)
             if outcome.beats(outcome.current):

@@ -7,8 +7,10 @@ from typing import Any
 
 import click
 
+from paceline.files import output_kinds
 from paceline.files.prompts import AUTO, PromptFormat
 from paceline.runtime.programs.arguments import Command
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.runtime.programs.prompt_options import prompt_format_options
 
 _DEFAULT_MINUTES = 20.0
@@ -44,7 +46,7 @@ class Options:
 )
 @click.option(
     "--out",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=OutputPath(output_kinds.ADAPTER),
     metavar="FOLDER",
     help="Also write the result to this new folder, for --draft-model on other machines.",
 )
@@ -58,4 +60,5 @@ def command(**options: Any) -> Options:
     """
     if math.isnan(options["minutes"]):
         raise click.UsageError("--minutes must be a number")
+    check_outputs()
     return Options(**options)

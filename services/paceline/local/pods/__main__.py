@@ -11,6 +11,8 @@ import yaml
 from paceline.config.draft import DraftConfig
 from paceline.config.loading import load
 from paceline.config.verifier import VerifierConfig
+from paceline.files.output_kinds import POD_CONFIG
+from paceline.files.outputs import signed_yaml, write_output
 from paceline.files.strict_yaml import read_yaml
 from paceline.files.text import open_text
 from paceline.local.gpu.inventory import find_gpus
@@ -18,6 +20,7 @@ from paceline.local.pods import cpu, gpu
 from paceline.local.pods.settings import PodPlan
 from paceline.runtime.programs import command
 from paceline.runtime.programs.arguments import Command
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.runtime.programs.process import exit_on_sigterm_as_pid_1
 from paceline.types.capabilities import VLLM
 from paceline.types.errors import PacelineError
@@ -27,10 +30,17 @@ from paceline.types.errors import PacelineError
 @click.argument("service", type=click.Choice(["verifier", "draft"]))
 @click.option("--config", required=True, metavar="FILE", help="The worker's configuration.")
 @click.option("--plan", "plan_file", required=True, metavar="FILE", help="What to choose, and from which inputs.")
-@click.option("--output", required=True, metavar="FILE", help="Where to write the completed configuration.")
+@click.option(
+    "--output",
+    type=OutputPath(POD_CONFIG),
+    required=True,
+    metavar="FILE",
+    help="Where to write the completed configuration.",
+)
 @click.option("--limit-mib", type=click.IntRange(0), default=0, help="The pod's memory limit; 0 means none.")
-def cli(service: str, config: str, plan_file: str, output: str, limit_mib: int) -> None:
+def cli(service: str, config: str, plan_file: str, output: Path, limit_mib: int) -> None:
     """Choose a drafter and plan memory as `paceline serve` does, and download the models."""
+    check_outputs(Path(config), Path(plan_file))
     progress = partial(command.log_line, "plan")
     plan = load(PodPlan, plan_file, option="--plan")
     if service == "draft":
@@ -39,7 +49,7 @@ def cli(service: str, config: str, plan_file: str, output: str, limit_mib: int) 
         settings = gpu.verifier_settings(verifier, plan, find_gpus(), progress)
     else:
         settings = cpu.verifier_settings(verifier, plan, limit_mib << 20, progress)
-    _write(Path(config), settings, Path(output))
+    _write(Path(config), settings, output)
 
 
 def _write(config: Path, settings: Mapping[str, Any], output: Path) -> None:
@@ -50,7 +60,7 @@ def _write(config: Path, settings: Mapping[str, Any], output: Path) -> None:
         section, _, name = key.rpartition(".")
         group = values.setdefault(section, {}) if section else values
         group[name] = value
-    output.write_text(yaml.safe_dump(values))
+    write_output("--output", output, POD_CONFIG, signed_yaml(yaml.safe_dump(values), POD_CONFIG))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -6,10 +6,14 @@ The modules of optional features are slow to import, and Ray starts only after t
 # ruff: noqa: PLC0415
 
 import logging
+import os
 from collections.abc import Callable, Iterator
 
 from paceline.audit.writer import prepare
 from paceline.config.router import RouterConfig
+from paceline.files import output_kinds
+from paceline.files.outputs import check_output
+from paceline.files.paths import expand_path
 from paceline.router.shared_state import cluster_trusts, redis_url
 from paceline.router.tenants.auth import load_keys
 from paceline.runtime.machine.ports import host_of
@@ -44,6 +48,7 @@ def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning
         from paceline.router.guardrail_monitor import check_guardrails
         from paceline.router.routes.table import check_routes
 
+        _check_state_folders(config)
         check_guardrails(config)
         check_routes(config)
     for warning in filter(None, _warnings(config)):
@@ -54,6 +59,16 @@ def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning
     for address in (*config.verifiers, *config.drafts):
         trust.require("a worker", host_of(address))
     return config
+
+
+def _check_state_folders(config: RouterConfig) -> None:
+    """An unwritable folder only costs the saved state, and a file in it cannot be replaced."""
+    for option, name, kind in (
+        ("routes_state_folder", config.routes_state_folder, output_kinds.ROUTES_STATE),
+        ("guardrails_state_folder", config.guardrails_state_folder, output_kinds.GUARDRAILS_STATE),
+    ):
+        if name and (folder := expand_path(name)).is_dir() and os.access(folder, os.W_OK):
+            check_output(option, folder, kind)
 
 
 def _warnings(config: RouterConfig) -> Iterator[str]:

@@ -28,12 +28,12 @@ def other_files(own: Path) -> list[Path]:
 
 
 def delete_abandoned(own: Path) -> None:
-    """Corrupt files stay for the operator.
+    """Corrupt files stay for the operator, and so do copies, which no router has made a lock file for.
 
     Ages are relative to the host's own file, so that the file server's clock decides and not that of one host.
     """
     cutoff = _written_at(own) - ABANDONED_AFTER_S
-    intact = [path for path in other_files(own) if CORRUPT_MARK not in path.name]
+    intact = [path for path in other_files(own) if CORRUPT_MARK not in path.name and path.with_suffix(".lock").exists()]
     for path in intact[-MAX_DELETIONS:]:
         if 0 < _written_at(path) < cutoff:
             try:

@@ -1,10 +1,13 @@
 """Plots of simulation results: cost and SLO attainment per variant, and a timeline of one variant."""
 
+import io
 from collections.abc import Mapping
 from pathlib import Path
 
 from matplotlib.figure import Figure
 
+from paceline.files.output_kinds import SIMULATION_DPI, SIMULATION_PLOT, SIMULATION_WIDTH_INCHES
+from paceline.files.outputs import write_output
 from paceline.scaling.capacity_simulator.simulation import SimulationResult
 from paceline.scaling.planning.signals import ratio
 from paceline.types.workers import Side
@@ -18,12 +21,13 @@ def draw(results: Mapping[str, SimulationResult], chosen: str, folder: Path) -> 
         folder / "timeline.png": _timeline(chosen, results[chosen]),
     }
     for path, figure in figures.items():
-        figure.savefig(path, dpi=130)
+        figure.savefig(png := io.BytesIO(), format="png", dpi=SIMULATION_DPI)
+        write_output("--plots", path, SIMULATION_PLOT, png.getvalue())
     return list(figures)
 
 
 def _variants(results: Mapping[str, SimulationResult]) -> Figure:
-    figure = Figure(figsize=(9, 1.2 + 0.25 * len(results)), layout="constrained")
+    figure = Figure(figsize=(SIMULATION_WIDTH_INCHES, 1.2 + 0.25 * len(results)), layout="constrained")
     names = sorted(results, key=lambda name: -results[name].gpu_hours)
     labels = {"gpu_hours": "GPU-hours", "attainment_%": "% of requests within both targets"}
     for panel, (key, label) in zip(figure.subplots(1, 2, sharey=True), labels.items(), strict=True):
@@ -33,7 +37,7 @@ def _variants(results: Mapping[str, SimulationResult]) -> Figure:
 
 
 def _timeline(name: str, result: SimulationResult) -> Figure:
-    figure = Figure(figsize=(9, 8), layout="constrained")
+    figure = Figure(figsize=(SIMULATION_WIDTH_INCHES, 8), layout="constrained")
     load, workers, ttft, itl = figure.subplots(4, 1, sharex=True)
     minutes = [observation.now / 60 for observation in result.observations]
     intervals = [observation.activity for observation in result.observations if observation.activity]

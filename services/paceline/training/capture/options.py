@@ -8,8 +8,11 @@ import click
 
 from paceline.config.common import WEIGHTS
 from paceline.datasets.writer import SHARD_BYTES
+from paceline.files import output_kinds
+from paceline.files.outputs import check_output
 from paceline.files.prompts import PromptFormat
 from paceline.runtime.programs.arguments import Command, ListOption
+from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.runtime.programs.prompt_options import prompt_format_options
 from paceline.training.capture.recipe import CaptureRecipe
 from paceline.types.errors import InvalidRequest
@@ -54,8 +57,16 @@ class CaptureOptions:
 )
 @prompt_format_options
 @click.option("--model", default="demo", help="Target model: demo, a folder, a GGUF file or a Hugging Face id.")
-@click.option("--out", type=Path, help="Folder of the target cache to create or extend.")
-@click.option("--root", "roots", type=Path, multiple=True, help="Folder for shards. Repeat it to spread them evenly.")
+@click.option(
+    "--out", type=OutputPath(output_kinds.TARGET_CACHE), help="Folder of the target cache to create or extend."
+)
+@click.option(
+    "--root",
+    "roots",
+    type=OutputPath(output_kinds.TARGET_CACHE),
+    multiple=True,
+    help="Folder for shards. Repeat it to spread them evenly.",
+)
 @click.option("--completions", type=Path, help="File that stores the completions.  [default: OUT.answers.jsonl]")
 @click.option("--completions-only", is_flag=True, help="Generate the completions, but capture no hidden states.")
 @click.option("--from-completions", is_flag=True, help="Capture hidden states for the stored completions only.")
@@ -113,7 +124,12 @@ def command(
     options["kv_tokens"] = options["kv_tokens"] or default_kv_tokens
     options["layers"] = _parse_layers(options["layers"])
     options["weights"] = options["weights"] or ""
-    return CaptureOptions(recipe=recipe, completions=completions, cache=None if completions_only else out, **options)
+    capture = CaptureOptions(recipe=recipe, completions=completions, cache=None if completions_only else out, **options)
+    if not completions_only:
+        check_outputs()
+    if not from_completions and (path := capture.completions_path(capture.part)).exists():
+        check_output("--completions", path, output_kinds.COMPLETIONS, capture.prompts)
+    return capture
 
 
 def _parse_part(text: str) -> tuple[int, int]:

@@ -8,10 +8,13 @@ conversations, in an order that depends only on ``rng``.
 import importlib
 import json
 import random
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TypedDict
 
+from paceline.files.outputs import FileKind, FolderKind, write_output
 from paceline.types.errors import InvalidRequest
 
 _DOMAIN_MODULES = {
@@ -22,6 +25,7 @@ _DOMAIN_MODULES = {
     "structured": "structured",
 }
 DOMAINS = tuple(_DOMAIN_MODULES)
+_USUAL_SEEDS = range(100)
 _MAX_CONSECUTIVE_DUPLICATES = 2_000  # beyond this, a domain counts as exhausted
 
 
@@ -59,10 +63,27 @@ def _distinct_conversations(domain: str, count: int, seed: int) -> Iterator[Gene
             yield conversation
 
 
+def _lines(domain: str, count: int, seed: int) -> Iterator[bytes]:
+    return ((json.dumps(prompt, ensure_ascii=False) + "\n").encode() for prompt in prompts(domain, count, seed))
+
+
+def _is_generated(path: Path) -> bool:
+    """Users' prompts have the same format, so a file without a digest is compared with what each usual seed gives."""
+    with path.open("rb") as file, suppress(InvalidRequest):
+        for seed in _USUAL_SEEDS:
+            file.seek(0)
+            if all(ours == theirs for theirs, ours in zip(file, _lines(path.stem, sys.maxsize, seed), strict=False)):
+                return True
+    return False
+
+
+_PROMPTS_FILE = FileKind("a file of generated prompts", _is_generated)
+PROMPTS_FOLDER = FolderKind({rf"({'|'.join(DOMAINS)})\.jsonl": _PROMPTS_FILE})
+
+
 def write_prompts(folder: Path, domain: str, count: int, seed: int) -> Path:
     """Write ``folder/<domain>.jsonl`` atomically, in the format of ``bench/prompts``, and return its path."""
     folder.mkdir(parents=True, exist_ok=True)
-    text = "".join(json.dumps(prompt, ensure_ascii=False) + "\n" for prompt in prompts(domain, count, seed))
-    staged = folder / f"{domain}.partial"
-    staged.write_text(text, encoding="utf-8")
-    return staged.replace(folder / f"{domain}.jsonl")
+    path = folder / f"{domain}.jsonl"
+    write_output("--out", path, _PROMPTS_FILE, b"".join(_lines(domain, count, seed)))
+    return path

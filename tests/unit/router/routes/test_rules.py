@@ -103,7 +103,7 @@ async def test_a_trained_classifier_routes_requests_and_is_reloaded_when_retrain
 async def test_training_refuses_one_class_and_keeps_other_files(tmp_path):
     prompts = tmp_path / "prompts.txt"
     prompts.write_text("a\nb\n")
-    for output, message in ((tmp_path / "c.json", "2 to 16 classes"), (prompts, "is not a classifier")):
+    for output, message in ((tmp_path / "c.json", "2 to 16 classes"), (prompts, "is an input")):
         result = await run(f"routes train {prompts} --output {output}")
         assert (result.exit_code, message in result.stderr) == (2, True)
     assert prompts.read_text() == "a\nb\n"

@@ -166,7 +166,7 @@ def test_two_runs_for_one_target_exclude_each_other(options):
         (["--draft-model", "self"], "weights of its own"),
         (["--model", "base"], "chat template"),
         (["--out", "draft"], "new or empty folder"),
-        (["--out", "prompts.jsonl/out"], "can be written"),
+        (["--out", "prompts.jsonl/out"], "can write"),
         (["few.jsonl"], "at least 10 distinct prompts"),
         (["missing.jsonl"], "missing.jsonl"),
     ],
