@@ -149,7 +149,7 @@ async def new_verifier(target, *, progress=print, **cache):
     """A verifier that shares nothing with earlier ones but its stores."""
     target.forget()
     config = CacheConfig(**{"write": "through", "redis_budget_ms": 1e3 * PATIENCE_S, "folder_bytes": 1 << 27, **cache})
-    with in_thread(target.engine, target.engine.block_cache) as engine:
+    with in_thread(target.engine, target.engine.block_cache, target.engine.images) as engine:
         loaded = LoadedRoundEngine(engine, fake_tokenizer_files())
         tiers = build_target_tiers(config, loaded, progress)
         verifier = build_verifier(verifier_config(target.folder), loaded, "inc-1")

@@ -1,6 +1,5 @@
 """A scripted round engine, and ways to drive any round engine in the test's own process."""
 
-import socket
 import threading
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
@@ -13,11 +12,13 @@ from paceline.speculation.step_shape import RowOffer
 from paceline.types.messages import TokenLogprobs
 from paceline.verifier.delegating.process.channel import Sockets
 from paceline.verifier.delegating.process.client import RemoteEngine, wait_until_loaded
+from paceline.verifier.delegating.process.images import serve_images
 from paceline.verifier.delegating.process.server import EngineServer
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.sessions import VerifierLimits
 
 from tests.unit.verifier.verifier_kit import ScriptedEngine, Words, next_token
+from tests.waiting import PATIENCE_S
 
 
 def finished(value):
@@ -137,18 +138,19 @@ def step(verifier, engine, now=0.0, meanwhile=lambda: None):
 
 
 @contextmanager
-def in_thread(engine, block_cache=None):
+def in_thread(engine, block_cache=None, images=None, call_timeout_s=PATIENCE_S):
     """Serve an engine as its own process would, and yield the verifier's end."""
     ours, theirs = Sockets.pair()
 
     def serve():
+        if images is not None:
+            serve_images(images, theirs)
         with suppress(EngineFailed):
             EngineServer(engine, block_cache, theirs).run({})
-        for end in theirs:
-            end.shutdown(socket.SHUT_RDWR)
+        theirs.shut_down()
         theirs.close()
 
     thread = threading.Thread(target=serve, daemon=True)
     thread.start()
-    with closing(RemoteEngine(ours, wait_until_loaded(ours, print), thread.join)) as remote:
+    with closing(RemoteEngine(ours, wait_until_loaded(ours, print), thread.join, call_timeout_s)) as remote:
         yield remote

@@ -61,7 +61,7 @@ def _serve(sockets: Sockets) -> int:
     release_free_memory()
     if engine.images is not None:
         tokenizer_files[PLACEHOLDER_FILE] = engine.images.placeholder.encode()
-        serve_images(engine.images, sockets.images)
+        serve_images(engine.images, sockets)
     with closing(engine):
         EngineServer(engine, engine.block_cache, sockets).run(tokenizer_files)
     return 0

@@ -13,7 +13,8 @@ import numpy as np
 
 from paceline.engine.kv_cache.block_cache import Block, BlockCache, BlockLayout, CachedPrefix
 from paceline.types.images import ImageSpan
-from paceline.verifier.delegating.process.channel import Channel, Sockets
+from paceline.verifier.delegating.process.calls import Caller, Reply, serve_calls
+from paceline.verifier.delegating.process.channel import Sockets
 
 Method = Literal["look_up", "checkpoints", "read", "begin_load", "write", "finish_load", "checkpoint_requests"]
 
@@ -30,11 +31,6 @@ class _Call(NamedTuple):
     images: Sequence[ImageSpan] = ()
 
 
-class _Reply(NamedTuple):
-    values: Sequence[int] = ()
-    error: str = ""
-
-
 class Residence(NamedTuple):
     """The three counts of a ``CachedPrefix``."""
 
@@ -46,10 +42,10 @@ class Residence(NamedTuple):
 class RemoteBlockCache:
     """Only ``new_prefix`` and ``extend`` never block. Any thread may use it, but only one may copy."""
 
-    def __init__(self, layout: BlockLayout, sockets: Sockets) -> None:
+    def __init__(self, layout: BlockLayout, sockets: Sockets, timeout_s: float) -> None:
         self.layout = layout
-        self._lookups = Channel(sockets.lookups), threading.Lock()
-        self._copies = Channel(sockets.copies), threading.Lock()
+        self._lookups = Caller(sockets.lookups, sockets, Reply[list[int]], timeout_s)
+        self._copies = Caller(sockets.copies, sockets, Reply[list[int]], timeout_s)
         self._prefix_ids = count()
         self._dropped: deque[int] = deque()
 
@@ -67,17 +63,12 @@ class RemoteBlockCache:
         self.call(_Call("checkpoint_requests"))
 
     def call(self, call: _Call) -> Sequence[int]:
-        channel, lock = self._lookups if call.method == "look_up" else self._copies
+        caller = self._lookups if call.method == "look_up" else self._copies
         dropped = []
         with suppress(IndexError):
             while True:
                 dropped.append(self._dropped.popleft())
-        with lock:
-            channel.send(call._replace(dropped=dropped))
-            reply = channel.receive(_Reply)
-        if reply.error:
-            raise RuntimeError(f"the engine's {call.method} failed with {reply.error}")
-        return reply.values
+        return caller.call(call._replace(dropped=dropped))
 
 
 class RemotePrefix:
@@ -149,24 +140,17 @@ class BlockCacheServer:
 
     def start(self, sockets: Sockets) -> None:
         for name, end in (("kv-lookups", sockets.lookups), ("kv-copies", sockets.copies)):
-            threading.Thread(target=self._serve, args=(Channel(end),), name=name, daemon=True).start()
+            serve_calls(name, end, sockets, _Call, self._answer)
 
-    def _serve(self, channel: Channel) -> None:
-        with suppress(OSError):  # the verifier has ended
-            while True:
-                channel.send(self._answer(channel.receive(_Call)))
-
-    def _answer(self, call: _Call) -> _Reply:
+    def _answer(self, call: _Call) -> Sequence[int]:
+        """If it raises, the verifier computes the blocks instead."""
         with self._lock:
             for prefix_id in call.dropped:
                 self._prefixes.pop(prefix_id, None)
-        try:
-            if call.method == "checkpoint_requests":
-                self._between_steps(self._cache.checkpoint_requests)
-                return _Reply()
-            return _Reply(self._run(call, self._prefix(call)))
-        except Exception as error:  # noqa: BLE001  # the verifier computes the blocks instead
-            return _Reply(error=repr(error))
+        if call.method == "checkpoint_requests":
+            self._between_steps(self._cache.checkpoint_requests)
+            return ()
+        return self._run(call, self._prefix(call))
 
     def _run(self, call: _Call, prefix: CachedPrefix) -> Sequence[int]:
         match call.method:

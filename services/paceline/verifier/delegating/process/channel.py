@@ -1,6 +1,7 @@
 """The socket pairs between a verifier and its engine. A frame is a length and then MessagePack."""
 
 import socket
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from struct import Struct
@@ -27,6 +28,12 @@ class Sockets(NamedTuple):
     def pair(cls) -> tuple[Sockets, Sockets]:
         ours, theirs = zip(*(socket.socketpair() for _ in cls._fields), strict=True)
         return cls(*ours), cls(*theirs)
+
+    def shut_down(self) -> None:
+        """Unlike closing, this reaches duplicates and waiting threads."""
+        for end in self:
+            with suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
         for end in self:

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-import socket
 import subprocess
 import time
 from collections.abc import Callable
@@ -27,6 +26,7 @@ from paceline.verifier.delegating.process.channel import (
     encode_frame,
 )
 from paceline.verifier.delegating.process.images import RemoteImages
+from paceline.verifier.executor import STEP_TIMEOUT_S
 from paceline.vllm_adapter import environment
 
 MODULE = "paceline.verifier.delegating.process"
@@ -63,12 +63,19 @@ class StepStream:
 class RemoteEngine:
     """``reap`` waits for the engine to end, once its sockets are shut."""
 
-    def __init__(self, sockets: Sockets, description: EngineDescription, reap: Callable[[], object]) -> None:
+    def __init__(
+        self,
+        sockets: Sockets,
+        description: EngineDescription,
+        reap: Callable[[], object],
+        call_timeout_s: float = STEP_TIMEOUT_S,
+    ) -> None:
         self.description = description
         self.info = description.info
         self.max_draft_tokens = description.max_draft_tokens
-        self.block_cache = None if description.blocks is None else RemoteBlockCache(description.blocks, sockets)
-        self.images = RemoteImages(sockets.images)
+        blocks = description.blocks
+        self.block_cache = None if blocks is None else RemoteBlockCache(blocks, sockets, call_timeout_s)
+        self.images = RemoteImages(sockets, call_timeout_s)
         self._sockets = sockets
         self._reap = reap
 
@@ -81,9 +88,7 @@ class RemoteEngine:
 
     def close(self) -> None:
         """End the engine and its workers. It blocks until they have freed their devices."""
-        for end in self._sockets:
-            with suppress(OSError):
-                end.shutdown(socket.SHUT_RDWR)  # unlike closing, it reaches duplicates and waiting threads
+        self._sockets.shut_down()
         self._reap()
         self._sockets.close()
 

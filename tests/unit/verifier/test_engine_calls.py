@@ -1,0 +1,111 @@
+"""A thread beside the engine's loop may raise, end or hang, and the verifier never waits for it forever."""
+
+import asyncio
+import threading
+from contextlib import closing
+
+import pytest
+from paceline.engine.interface import AddedImage
+from paceline.engine.kv_cache.block_cache import BlockLayout
+from paceline.engine.round_engine import EngineFailed
+from paceline.types.errors import InvalidRequest, Unavailable
+from paceline.types.images import ImageTokens, Pixels
+from paceline.verifier.delegating.process.calls import CallFailed
+
+from tests.unit.verifier.round_engine_kit import ScriptedRoundEngine, in_thread
+from tests.waiting import PATIENCE_S, bounded
+
+PIXEL = Pixels(1, 1, bytes(3))
+ADDED = AddedImage(ImageTokens((4, 5), "", "\n"), 12)
+CALLS = {
+    "add": lambda remote: remote.images.add(b"digest", PIXEL),
+    "remove": lambda remote: remote.images.remove([b"digest"]),
+    "look_up": lambda remote: remote.block_cache.new_prefix("", [1, 2]).look_up(2),
+    "read": lambda remote: remote.block_cache.new_prefix("", [1, 2]).read([]),
+}
+
+
+class Scripted:
+    """An engine's images, block cache and prefix. Each kind of call runs ``action`` in the thread that serves it."""
+
+    layout = BlockLayout()
+
+    def __init__(self, action):
+        self.action = action
+
+    def add(self, digest, pixels):
+        return self.action() or ADDED
+
+    def remove(self, digests):
+        self.action()
+
+    def new_prefix(self, cache_scope, tokens, images):
+        return self
+
+    def count_resident(self, limit):
+        return self.action() or limit
+
+    def count_in_use(self, limit):
+        return 0
+
+    def read(self, blocks):
+        return 0
+
+    def wait_for_copy(self):
+        self.action()
+
+
+def served(action, timeout_s=PATIENCE_S):
+    scripted = Scripted(action)
+    return in_thread(ScriptedRoundEngine(), scripted, scripted, timeout_s)
+
+
+async def assert_the_engine_has_failed(remote, stream):
+    async def receive_all():
+        while True:
+            await stream.receive()
+
+    with pytest.raises(EngineFailed):
+        await bounded(receive_all())
+    for call in CALLS.values():
+        with pytest.raises(Unavailable, match="has ended"):
+            call(remote)
+
+
+@pytest.mark.parametrize("error", [KeyError("digest"), OSError("no memory"), SystemExit("panic")], ids=repr)
+def test_an_exception_fails_only_its_call(error, caplog):
+    errors = [error] * len(CALLS)
+
+    def raise_once_for_each():
+        if errors:
+            raise errors.pop()
+
+    with served(raise_once_for_each) as remote:
+        with pytest.raises(InvalidRequest, match=f"processor refused it: .*{error.args[0]}"):
+            CALLS["add"](remote)
+        CALLS["remove"](remote)
+        assert "failed to free 1 images" in caplog.text
+        for name in ("look_up", "read"):
+            with pytest.raises(CallFailed, match=error.args[0]):
+                CALLS[name](remote)
+        assert [call(remote) for call in CALLS.values()] == [ADDED, None, (2, 2, 0), 0]
+
+
+@pytest.mark.parametrize("name", ["add", "look_up"])
+async def test_a_thread_that_cannot_reply_stops_the_engine(name, caplog):
+    with served(object) as remote, closing(await remote.connect()) as stream:  # no message can hold that
+        with pytest.raises(Unavailable):
+            await bounded(asyncio.to_thread(CALLS[name], remote))
+        await assert_the_engine_has_failed(remote, stream)
+    assert "thread failed" in caplog.text
+
+
+@pytest.mark.parametrize("name", CALLS)
+async def test_a_thread_that_hangs_stops_the_engine(name, caplog):
+    released = threading.Event()
+    with served(released.wait, timeout_s=0.05) as remote, closing(await remote.connect()) as stream:
+        with pytest.raises(Unavailable):
+            await bounded(asyncio.to_thread(CALLS[name], remote))
+        await assert_the_engine_has_failed(remote, stream)
+    released.set()
+    assert "has not answered a call for 0.05 s" in caplog.text
