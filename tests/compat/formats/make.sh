@@ -501,5 +501,118 @@ with tempfile.TemporaryDirectory() as folder:
         for path in sorted(Path().rglob("*")):
             packed.write(path)
 PY
+
+release c02a330 <<'PY'
+import asyncio, json, sys
+from pathlib import Path
+import paceline
+from PIL import Image
+from bench.lib.pictures import data_url
+from tests.redis_servers import redis_client, redis_server, run_command
+from tests.scripted_model import Script, frontend, scripted_workers
+from tests.unit.chat.kit import ASK, CALL, THOUGHT
+from tests.unit.chat.test_stored_responses import KEYS, TOOLS, respond
+assert paceline.__file__.startswith(sys.argv[1])
+
+async def store():
+    script = Script(THOUGHT + "One moment.\n" + CALL)
+    async with redis_server() as redis, scripted_workers(script) as workers, redis_client(redis.url) as client:
+        async with frontend(workers | {"affinity_redis": redis.url, "response_store": {"shared": True}}, keys=KEYS) as served:
+            ada = {"x-api-key": "ada"}
+            image = {"role": "user", "content": [{"type": "input_image", "image_url": data_url(Image.new("RGB", (2, 2)))}]}
+            earlier = [image, {"role": "assistant", "content": "A harbour."}]
+            first = await respond(served, ada | {"x-request-id": "first"}, input=[*earlier, *ASK], tools=TOOLS)
+            script.say = "At noon."
+            result = {"type": "function_call_output", "call_id": first["output"][-1]["call_id"], "output": "12:00"}
+            second = await respond(served, ada, input=[result], previous_response_id=first["id"], tools=TOOLS, stream=True)
+            responses = [(await served.http.get(f"/v1/responses/{one['id']}", headers=ada)).json() for one in (first, second)]
+            await respond(served, ada, input="Thanks.", previous_response_id=second["id"], tools=TOOLS, store=False)
+        names = await run_command(client, "KEYS", "paceline-responses:*")
+        entries = {name.decode(): (await run_command(client, "GET", name)).decode() for name in sorted(names)}
+    Path("responses.json").write_text(json.dumps(entries, indent=2) + "\n")
+    expected = {"responses": responses, "tools": TOOLS, "prompt_after_thanks": script.prompts[-1]}
+    Path("expected.json").write_text(json.dumps(expected) + "\n")
+
+asyncio.run(store())
+PY
+
+for case in head windows states images; do CASE=$case release c02a330 "$PYTHON_WITH_VLLM" <<'PY'
+import asyncio, json, os, random, sys, tempfile, zipfile
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+import tests.vllm.conftest
+import paceline, torch
+from safetensors.torch import load_file, save_file
+from paceline.engine import numerics
+from paceline.types.images import ImageSpan, Pixels
+from tests.congruence.vision_kit import save_qwen
+from tests.unit.verifier.verifier_kit import opening
+from tests.vllm.cache_kit import new_verifier, start_saved, tokens_of
+from tests.vllm.head_kit import save_eagle3
+from tests.vllm.kit import save_tiny
+from tests.vllm.test_kv_connector_models import logprobs_of, save_windows
+from tests.vllm.test_models import GATED_DELTA_NET
+assert paceline.__file__.startswith(sys.argv[1])
+numerics.numerics_class = lambda facts: "class-a"
+case = os.environ["CASE"]
+archive = Path(f"vllm-{case}.zip").absolute()
+pixels = Pixels(32, 32, bytes(range(256)) * 12)
+
+def make_compressible(path):
+    """Random weights repeat with a period above the vocabulary's size, and keys and values use few channels."""
+    weights = load_file(path)
+    for name, weight in weights.items():
+        if len(weight.unique()) > 331:
+            weight = weight.flatten()[torch.arange(weight.numel()) % 331].view_as(weight)
+        if "self_attn.k_proj" in name or "self_attn.v_proj" in name:
+            weight = weight * (torch.arange(len(weight)) % (128 if case == "head" else 32) == 5)[:, None]
+        if name.endswith("A_log"):  # so that a state remembers its whole prefix
+            weight = torch.full_like(weight, -3.0)
+        weights[name] = weight.bfloat16().float() + 0.0  # the sum removes negative zeros
+    save_file(weights, path, {"format": "pt"})
+
+async def store(target):
+    block = target.engine.block_cache.layout.alignment
+    tokens, images = random.Random(0).choices(range(256), k=max(block, 96) + 5), ()
+
+    @asynccontextmanager
+    async def verifier(**cache):
+        nonlocal images
+        async with new_verifier(target, **cache) as client:
+            await (client.until_tiers_are_up() if cache else asyncio.sleep(0))
+            if case == "images":
+                client.service._image_store._engine = target.engine.images  # the kit does not serve them
+                added = (await client.service._image_store.put(opening().cache_scope, bytes(32), pixels)).tokens
+                tokens[3 : 3 + len(added)] = added
+                images = (ImageSpan(bytes(32), 3, 3 + len(added)),)
+            source = opening(tokens=tokens, images=images, max_tokens=4)
+            yield client, await client.rounds(replace(source, sampling=replace(source.sampling, logprobs=1)))
+
+    async with verifier(folder="prefixes") as (client, computed):
+        await client.service._executor.save_recent_prompts()
+        await client.drain()
+    async with verifier(folder="prefixes") as (client, loaded):
+        assert loaded[0].cached and tokens_of(loaded) == tokens_of(computed)
+    expected = {"cached": loaded[0].cached, "output": tokens_of(computed), "logprobs": logprobs_of(computed)}
+    return expected | {"prompt": tokens, "image": images[0][1:] if images else None}
+
+with tempfile.TemporaryDirectory() as folder:
+    os.chdir(folder)
+    args = ["--max-model-len=1024"]
+    match case:
+        case "head": args += save_eagle3(Path()).args
+        case "windows": save_windows(Path())
+        case "states": save_tiny(Path("target"), GATED_DELTA_NET)
+        case "images": save_qwen(Path("target")), args.append("--spec-method=mtp")
+    for path in Path().glob("*/model.safetensors"):
+        make_compressible(path)
+    with start_saved(Path("target"), None, *args) as target:
+        Path("expected.json").write_text(json.dumps(asyncio.run(store(target)) | {"args": args}))
+    with zipfile.ZipFile(archive, "w", zipfile.ZIP_LZMA) as packed:
+        for path in sorted(Path().rglob("*")):
+            packed.write(path)
+PY
+done
 # 82cfeeb writes the same cache and run as 6cae906 (see README.md), so only one copy is kept.
 rm -r home 82cfeeb/cache 82cfeeb/run 82cfeeb/cache.answers.jsonl 82cfeeb/prompts.jsonl
