@@ -42,14 +42,17 @@ INTERNALS = {
     "v1.core.sched.output:CachedRequestData": "new_block_ids num_computed_tokens req_ids",
     "v1.core.sched.output:NewRequestData": "block_ids num_computed_tokens prefill_token_ids req_id sampling_params",
     "v1.executor:UniProcExecutor": "collective_rpc driver_worker execute_model get_class sample_tokens",
-    "v1.outputs:ModelRunnerOutput": "logprobs prompt_logprobs_dict req_ids sampled_token_ids",
+    "v1.outputs:ModelRunnerOutput": "logprobs num_nans_in_logits prompt_logprobs_dict req_ids sampled_token_ids",
     "v1.outputs:AsyncModelRunnerOutput": "get_kv_connector_output get_output",
     "v1.outputs:LogprobsLists": "logprob_token_ids logprobs sampled_token_ranks slice_request",
     # Workers.
     "v1.worker.gpu_worker:Worker": "execute_model load_model model_runner sample_tokens",
     "v1.worker.gpu.model_runner:GPUModelRunner": """
-        add_requests attn_groups cudagraph_manager execute_model_state extensible_kv_cache kv_cache_config
-        kv_caches_by_layer model model_state num_speculative_steps req_states sampler speculator""",
+        _init_kv_zero_meta add_requests attn_groups cudagraph_manager execute_model_state extensible_kv_cache
+        kv_block_zeroer kv_cache_config kv_caches_by_layer model model_state num_speculative_steps req_states sampler
+        speculator""",
+    "v1.worker.gpu.async_utils:AsyncOutput": "num_nans",
+    "v1.worker.utils:KVBlockZeroer": "zero_block_ids",
     "v1.worker.gpu.model_runner:ExecuteModelState": "hidden_states input_batch",
     "v1.worker.gpu.model_states.interface:ModelState": "compute_sample_logits",
     "v1.worker.utils:AttentionGroup": "metadata_builders",
@@ -65,7 +68,7 @@ INTERNALS = {
     # Sampling and speculation.
     "sampling_params:SamplingParams": "extra_args for_sampler_warmup",
     "distributed:GroupCoordinator": "cpu_group",
-    "v1.worker.gpu.sample.sampler:Sampler": "logits_processors",
+    "v1.worker.gpu.sample.sampler:Sampler": "compute_nans logits_processors",
     "v1.worker.gpu.sample.logits_processor.interface:LogitsProcessor": "add_request apply",
     "v1.worker.gpu.sample.logits_processor.interface:LogitsContext": "idx_mapping_np pos",
     "v1.worker.gpu.sample.logits_processor.interface:LogitsProcRequestState": "max_num_reqs prompt_len vocab_size",
@@ -74,14 +77,14 @@ INTERNALS = {
     "v1.worker.gpu.spec_decode.speculator_config:SpeculatorConfig": """
         apply_options configure parallel_drafting speculator_class supported_options uses_aux_hidden_states""",
     # Cache tiers.
-    "v1.core.kv_cache_manager:KVCacheManager": "block_pool coordinator",
+    "v1.core.kv_cache_manager:KVCacheManager": "block_pool coordinator evict_blocks get_blocks",
     "v1.core.kv_cache_coordinator:KVCacheCoordinator": "find_longest_cache_hit single_type_managers",
     "v1.core.single_type_kv_cache_manager:SlidingWindowManager": """
         block_size enable_caching kv_cache_group_id req_to_blocks""",
     "v1.core.block_pool:BlockPool": """
         _insert_block_hash cache_full_blocks free_blocks get_cached_block get_new_blocks get_num_free_blocks
         hash_block_size num_hash_lookahead_tokens touch""",
-    "v1.core.kv_cache_utils:KVCacheBlock": "block_hash block_id ref_cnt",
+    "v1.core.kv_cache_utils:KVCacheBlock": "block_hash block_id is_null ref_cnt",
     "v1.kv_cache_interface:KVCacheGroup": """
         block_size kv_cache_specs layer_names manager_cls manager_config prefix_cacheable""",
 }

@@ -21,6 +21,7 @@ from paceline.types import messages
 from paceline.types.params import SamplingParams
 
 NO_TOKEN = -1  # returned instead of a token id when every token is masked
+NOT_FINITE = "logits: expected no NaN and a finite maximum in every row; the model is broken"
 SAMPLER_VERSION = messages.SAMPLER_VERSION
 
 _FIRST_BLOCKS = 4  # blocks evaluated in the first pass, which almost always finds the winner
@@ -122,7 +123,7 @@ def probabilities(logits: Tensor, params: SamplingParams) -> Tensor:
 def require_finite(peak: Tensor) -> None:
     """Raise FloatingPointError unless all row maxima are finite. A row containing NaN has a NaN maximum."""
     if not bool(torch.isfinite(peak).all()):
-        raise FloatingPointError("logits: expected no NaN and a finite maximum in every row; the model is broken")
+        raise FloatingPointError(NOT_FINITE)
 
 
 def _lowest_argmax(scores: Tensor) -> Tensor:

@@ -28,7 +28,8 @@ class Entry(RoundRequest):
         self.request: Any = None  # vLLM's ``Request``, while vLLM knows it
         self.has_logprobs = source.sampling.logprobs is not None or source.sampling.prompt_logprobs is not None
         self.num_head_drafts = 0  # that vLLM's own speculator leaves on the device after the last launched step
-        self.takes_drafts = True  # until its grammar can no longer look ahead
+        self.takes_drafts = True  # until its grammar can no longer look ahead, or they make logits non-finite
+        self.has_bad_pages = False  # its KV cache may hold NaN
         self.num_preempted_tokens = 0  # computed tokens lost by the last preemption
 
     @property
@@ -87,15 +88,28 @@ class VllmBatch:
     def forget(self, entry: Entry) -> None:
         if entry.request is not None:
             name = entry.request.request_id
-            self._cache_windows(entry.request)
+            if entry.has_bad_pages:
+                self._abort_and_discard(name)
+            else:
+                self._cache_windows(entry.request)
+                self._core.abort_requests([name])
+            entry.has_bad_pages = False
             entry.request = None
             del self.by_name[name]
-            self._core.abort_requests([name])
             self.has_aborts = True
 
     def forget_all(self) -> None:
         for entry in list(self.by_name.values()):
             self.forget(entry)
+
+    def _abort_and_discard(self, name: str) -> None:
+        """Keep a request's pages from all others. Attention multiplies unused slots by 0, which a NaN survives."""
+        cache = self._core.scheduler.kv_cache_manager
+        pages = [page for group in cache.get_blocks(name).blocks for page in group if not page.is_null]
+        self._core.abort_requests([name])  # which may cache a recurrent state
+        cache.evict_blocks({page.block_id for page in pages})
+        if unshared := [page.block_id for page in pages if not page.ref_cnt]:
+            self._core.model_executor.collective_rpc("zero_pages", args=(unshared,))
 
     def _cache_windows(self, request: Request) -> None:
         """Let a later request resume near this one's end. vLLM keeps a state there, but only a prompt's windows."""

@@ -15,7 +15,7 @@ from paceline.engine.round_engine import (
     OutputDetails,
     StepFeatures,
 )
-from paceline.sampling.sampler import NO_TOKEN
+from paceline.sampling.sampler import NO_TOKEN, NOT_FINITE
 from paceline.speculation.head import HeadRates
 from paceline.speculation.step_shape import StepShape
 from paceline.vllm_adapter.batch import RUNNING, Entry, VllmBatch
@@ -56,6 +56,7 @@ class OutputReader:
         schedule = launch.schedule
         admitted = {data.req_id: data.num_computed_tokens for data in schedule.scheduled_new_reqs}
         misordered = self._misordered(launch)
+        non_finite = _non_finite(output)
         end_row = 0
         for index, name in enumerate(output.req_ids):
             first_row = end_row
@@ -67,6 +68,11 @@ class OutputReader:
             if (request.status is not RUNNING or request.num_stale_output_tokens) and _drops_output(request):
                 continue
             tokens = sampled = tuple(output.sampled_token_ids[index])
+            if name in non_finite:
+                entry.has_bad_pages = True
+                if sampled:  # the logits after a chunk of a prefill are not used
+                    self._drop_step(entry, had_drafts=name in schedule.scheduled_spec_decode_tokens)
+                    continue
             if name in launch.masks:
                 tokens = _masked_tokens(tokens, launch.masks[name])
                 entry.takes_drafts &= tokens == sampled
@@ -85,6 +91,14 @@ class OutputReader:
             self._add(result, launch, name, entry, tokens)
         self.head_rates.end_step()
         return result
+
+    def _drop_step(self, entry: Entry, *, had_drafts: bool) -> None:
+        """A draft or a filler may be the cause, even for the rows before it. A prefill without them then decides."""
+        if had_drafts:
+            entry.takes_drafts = False
+            self._batch.forget(entry)
+        else:
+            self._batch.entries.fail(entry, FloatingPointError(NOT_FINITE))
 
     def _add(self, result: BatchResult, launch: Launch, name: str, entry: Entry, tokens: tuple[int, ...]) -> None:
         width = len(launch.schedule.scheduled_spec_decode_tokens.get(name, ()))
@@ -127,6 +141,15 @@ class OutputReader:
         if all(scheduled[name] != self._widths.max_width + 1 for name in without_drafts):
             return set()
         return without_drafts - launch.prefill_starts.keys()
+
+
+def _non_finite(output: ModelRunnerOutput) -> set[str]:
+    """Return the requests with logits that are not finite, among those that are sampled or score a prompt."""
+    names = set(output.num_nans_in_logits or ())
+    for name, prompt in output.prompt_logprobs_dict.items():
+        if prompt is not None and prompt.logprobs.isnan().any():  # already on the host
+            names.add(name)
+    return names
 
 
 def _drops_output(request: Request) -> bool:

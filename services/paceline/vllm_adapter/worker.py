@@ -22,6 +22,7 @@ from vllm.v1.outputs import AsyncModelRunnerOutput
 
 from paceline.vllm_adapter.block_heads import block_speculator
 from paceline.vllm_adapter.logits_processor import AgreementProcessor
+from paceline.vllm_adapter.non_finite import CheckedOutput, check_logits
 from paceline.vllm_adapter.page_copies import GroupPages, PageCopier, PageLayout
 from paceline.vllm_adapter.registration import register
 from paceline.vllm_adapter.requests import OutputWithFeatures
@@ -39,6 +40,7 @@ class VerifierWorker(PlatformWorker):
         if runner.speculative_config.speculator_config.parallel_drafting:
             runner.speculator = block_speculator(runner)
         super().load_model(**options)
+        check_logits(runner)
 
     def execute_model(self, scheduler_output: SchedulerOutput) -> Any:
         drafts = scheduler_output.scheduled_spec_decode_tokens
@@ -67,10 +69,20 @@ class VerifierWorker(PlatformWorker):
         if state is not None:
             self.processor.begin_step(state.input_batch, grammar_output.by_request if ours else {})
         output = super().sample_tokens(None if ours else grammar_output)
+        if not ours or output is None:
+            return output
+        output = CheckedOutput(output, state.input_batch)
         speculator = self.model_runner.speculator
-        if ours and output is not None and isinstance(speculator, VerifierSpeculator) and speculator.features:
+        if isinstance(speculator, VerifierSpeculator) and speculator.features:
             return _AsyncOutputWithFeatures(output, speculator.features)
         return output
+
+    @torch.inference_mode()
+    def zero_pages(self, page_ids: list[int]) -> None:
+        runner = self.model_runner
+        if runner.kv_block_zeroer is None:  # vLLM itself needs it only for hybrid models
+            runner._init_kv_zero_meta()  # noqa: SLF001
+        runner.kv_block_zeroer.zero_block_ids(page_ids)
 
     def graph_widths(self) -> dict[int, int]:
         """Only workers know this: they lower the graph mode if the attention backend does not support it."""

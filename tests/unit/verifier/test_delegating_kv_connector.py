@@ -54,6 +54,7 @@ class Engine(ScriptedRoundEngine):
     max_writes: int = 100
     num_held: int = 0
     breaks: bool = False  # in the next step that runs a request
+    fails_requests: bool = False  # after it has cached their blocks
     staging = None
 
     def cost_curve(self):
@@ -66,6 +67,8 @@ class Engine(ScriptedRoundEngine):
             prefix = Prefix(self, request.tokens)
             for block in (*self.layout.full_blocks(0, end), *self.layout.checkpoint(end)):
                 self.blocks[prefix.name(block)] = b"garbage" if self.breaks else prefix.name(block)
+            if self.fails_requests:
+                self.requests.fail(request, FloatingPointError("NaN"))
         self.broken = self.breaks and bool(running)
         return super().step()
 
@@ -293,6 +296,17 @@ async def test_the_pages_of_a_failed_step_are_never_stored():
         assert (await rig.prefill(opening("s2", (7, 7)))).outcome.reason is ResyncReason.UNKNOWN_SESSION
         await rig.executor.flush()
     assert (store.records, rig.engine.transfers) == ({}, [])
+
+
+async def test_the_blocks_of_a_failed_request_are_not_saved_even_at_a_drain():
+    store = Store()
+    async with running(store, Engine(fails_requests=True)) as rig:
+        assert (await rig.prefill(opening("failed", PROMPT))).outcome.reason is ResyncReason.FAILED
+        rig.engine.fails_requests = False
+        await rig.finish("sound", (7, 7, 7))
+        await rig.executor.save_recent_prompts()
+        await until(lambda: store.records)
+    assert len(store.records) == 1
 
 
 async def test_blocks_are_not_copied_again_for_a_store_that_has_them_or_refuses_them():

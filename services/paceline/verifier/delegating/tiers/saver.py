@@ -85,6 +85,10 @@ class Saver:
 
     def on_step(self, result: BatchResult) -> None:
         """Queue the requests whose prefill has ended. Call it after the step's tokens are committed."""
+        for request_id in result.failures:  # its KV cache may be the cause
+            self._watched.pop(request_id, None)
+            if (failed := self._requests.pop(request_id, None)) is not None:
+                self._queue.pop(failed, None)
         for request_id, request in list(self._watched.items()):
             if not request.saved_end and (details := result.details.get(request_id)) is not None:
                 request.num_cached = max(request.num_cached, details.num_cached_tokens or 0)
