@@ -4,6 +4,7 @@ The target sends its tokenizer files over the wire, so every process builds the 
 """
 
 import hashlib
+import sys
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
@@ -22,13 +23,13 @@ from paceline.text.token_length import characters_per_token
 from paceline.text.token_names import token_names
 from paceline.text.tokenizer_classes import apply_prefix_space
 from paceline.text.tokenizer_config import CONFIG_FILE, malformed_file_error, read_object
+from paceline.text.windows import UNMERGED_CHARACTER, WINDOW_CHARACTERS, encode_in_windows
 from paceline.types.errors import InvalidRequest
 from paceline.types.requests import ChatEnding, Toolbox
 from paceline.types.vocabulary import VocabularyDigest
 
 TOKENIZER_FILE = "tokenizer.json"
 _TAIL_CHARACTERS = 256  # hold the tokens with which a chat template begins an answer
-_UNMERGED_CHARACTER = "\x01"  # vocabularies do not join it to the text that follows
 
 
 class TextCodec:
@@ -74,10 +75,16 @@ class TextCodec:
         """The number of token ids, including added tokens. The model's logits may be wider."""
         return int(self._tokenizer.get_vocab_size(with_added_tokens=True))
 
-    def encode(self, text: str, *, special: bool = True) -> list[int]:
-        """Tokenize text. ``special`` adds tokens such as BOS; special tokens in the text are always parsed."""
+    def encode(self, text: str, *, special: bool = True, max_tokens: int = sys.maxsize) -> list[int]:
+        """Tokenize text. ``special`` adds tokens such as BOS; special tokens in the text are always parsed.
+
+        A result of more than ``max_tokens`` may cover only the start of the text.
+        """
         with panics_as_errors():
-            return list(self._tokenizer.encode(text, add_special_tokens=special).ids)
+            if len(text) <= WINDOW_CHARACTERS:
+                return list(self._tokenizer.encode(text, add_special_tokens=special).ids)
+            leading, trailing = self.added_around if special else ((), ())
+            return [*leading, *encode_in_windows(self._tokenizer, text, max_tokens), *trailing]
 
     @cached_property
     def image_markers(self) -> tuple[str, ...]:
@@ -115,14 +122,14 @@ class TextCodec:
             self._unambiguous[marker] = not any(rest.startswith(marker) or marker.startswith(rest) for rest in rests)
         return self._unambiguous[marker]
 
-    def encode_continuation(self, text: str) -> list[int]:
-        """Tokenize text without the space that SentencePiece tokenizers put before a document."""
-        lead = self.encode(_UNMERGED_CHARACTER, special=False)
+    def encode_continuation(self, text: str, max_tokens: int = sys.maxsize) -> list[int]:
+        """Like ``encode``, without the space that SentencePiece tokenizers put before a document."""
+        lead = self.encode(UNMERGED_CHARACTER, special=False)
         if lead and self._token_bytes.within_text(lead[0]).startswith(b" "):
-            tokens = self.encode(_UNMERGED_CHARACTER + text, special=False)
+            tokens = self.encode(UNMERGED_CHARACTER + text, special=False, max_tokens=max_tokens + len(lead))
             if tokens[: len(lead)] == lead:
                 return tokens[len(lead) :]
-        return self.encode(text, special=False)
+        return self.encode(text, special=False, max_tokens=max_tokens)
 
     @cached_property
     def added_around(self) -> tuple[Sequence[int], Sequence[int]]:

@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,7 +19,7 @@ from paceline.text.tools.formats import FORMATS, JSON
 from paceline.types.chat import CONTEXT_LIMIT
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, Described, InvalidRequest
 from paceline.types.images import MARKER, ImageTokens
-from paceline.types.params import MAX_PREDICTION_TOKENS, PREDICTION_SEPARATOR
+from paceline.types.params import MAX_BAD_WORD_TOKENS, MAX_PREDICTION_TOKENS, PREDICTION_SEPARATOR
 from paceline.types.requests import (
     DEFAULT_PROMPT_OPTIONS,
     Content,
@@ -30,6 +31,7 @@ from paceline.types.requests import (
 )
 
 NOT_IN_PROMPT = 2**32 - 1
+COUNTED_EXCESS = 16_384  # tokens beyond a limit that are still counted, so that an error can say how many to remove
 _LINE_END = re.compile(r"\r\n?|\n")
 
 
@@ -37,7 +39,7 @@ _LINE_END = re.compile(r"\r\n?|\n")
 class RequestTexts:
     prompt: str | None = None
     messages: tuple[tuple[str, Content], ...] | None = None  # (role, content)
-    words: tuple[str, ...] = ()  # each is encoded separately, without special tokens
+    words: tuple[str, ...] = ()  # bad words; each is encoded separately, without special tokens
     tools: Toolbox | None = None  # only with messages
     template_kwargs: str = ""  # a JSON object; only with messages
     close_reasoning: ReasoningMarkers | None = None  # end the prompt with an empty reasoning block
@@ -94,7 +96,7 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: To
     """Encode a request's texts.
 
     Raises:
-        InvalidRequest: the prompt or the prediction is too long, or the chat template rejects the messages.
+        InvalidRequest: a text is too long, or the chat template rejects the messages.
         Unsupported: the model has no chat template.
     """
     cache = cache or TokenCache()
@@ -116,13 +118,36 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: To
             prompt = _encode_prompt(codec, text, texts.options, context_length, "messages", special=special)
         else:
             require_text_fits(codec, text, context_length, "messages")
-            prompt = cache.encode_chat(codec, text, texts.cache_scope)
+            prompt = cache.encode_chat(codec, text, texts.cache_scope, context_length + COUNTED_EXCESS)
     if texts.prompt is not None or texts.messages is not None:
         # Fail before passing on an oversized token list.
-        require_prompt_fits(len(prompt), context_length, "prompt" if texts.messages is None else "messages")
-    words = tuple(tuple(codec.encode(word, special=False)) for word in texts.words)
+        field = "prompt" if texts.messages is None else "messages"
+        if len(prompt) >= context_length:
+            raise _length_error(field, _counted(prompt, context_length), context_length)
+        require_prompt_fits(len(prompt), context_length, field)
+    words = tuple(_encode_word(codec, word) for word in texts.words)
     prediction = _encode_prediction(codec, texts, context_length) if texts.prediction else ()
     return EncodedTexts(tuple(prompt), words, prediction, _rewrite(codec, texts, cache), image_starts)
+
+
+def _counted(tokens: Sequence[int], limit: int) -> int | Described:
+    """Return the length of a text whose encoding was told to stop at ``COUNTED_EXCESS`` beyond the limit."""
+    most = limit + COUNTED_EXCESS
+    return len(tokens) if len(tokens) <= most else Described(f"more than {most}")
+
+
+def _tokens_needed(options: PromptOptions, context_length: int) -> int:
+    """Return how many of a prompt's first tokens decide the result. Keeping its end takes all."""
+    keeps_end = options.max_tokens(context_length) is not None and options.truncation_side != "right"
+    return sys.maxsize if keeps_end else context_length + COUNTED_EXCESS
+
+
+def _encode_word(codec: TextCodec, word: str) -> tuple[int, ...]:
+    tokens = codec.encode(word, special=False, max_tokens=MAX_BAD_WORD_TOKENS + COUNTED_EXCESS)
+    if len(tokens) > MAX_BAD_WORD_TOKENS:
+        expected = f"sequences of 1 to {MAX_BAD_WORD_TOKENS} tokens"
+        raise InvalidRequest("bad_words", expected=expected, got=_counted(tokens, MAX_BAD_WORD_TOKENS))
+    return tuple(tokens)
 
 
 def _encode_image_chat(
@@ -132,8 +157,13 @@ def _encode_image_chat(
     limit = texts.options.max_tokens(context_length)
     if limit is None:
         require_text_fits(codec, text, context_length, "messages")
-    encode_text = partial(cache.encode_chat, codec, scope=texts.cache_scope)
-    tokens, starts = encode_with_images(codec, text, dict(texts.images), encode_text)
+    tokens, starts = encode_with_images(
+        codec,
+        text,
+        dict(texts.images),
+        lambda part, max_tokens: cache.encode_chat(codec, part, texts.cache_scope, max_tokens),
+        _tokens_needed(texts.options, context_length),
+    )
     if len(starts) < len(texts.images):
         raise InvalidRequest("messages", problem="the model's chat template leaves out an image")
     leading, trailing = codec.added_around if texts.options.add_special_tokens else ((), ())
@@ -160,16 +190,16 @@ def _rewrite(codec: TextCodec, texts: RequestTexts, cache: TokenCache) -> tuple[
 def _encode_prompt(
     codec: TextCodec, text: str, options: PromptOptions, context_length: int, field: str, *, special: bool
 ) -> Sequence[int]:
-    limit = options.max_tokens(context_length)
+    limit, needed = options.max_tokens(context_length), _tokens_needed(options, context_length)
     if limit is None:
         require_text_fits(codec, text + (options.suffix or ""), context_length, field)
         if options.suffix:
-            return encode_infill(codec, text, options.suffix, special=special)
-        return codec.encode(text, special=special)
+            return encode_infill(codec, text, options.suffix, special=special, max_tokens=needed)
+        return codec.encode(text, special=special, max_tokens=needed)
     if codec.characters_per_token is not None:
         max_chars = 2 * codec.characters_per_token * context_length  # the cut is far from the tokens that are kept
         text = text[:max_chars] if options.truncation_side == "right" else text[-max_chars:]
-    tokens = codec.encode(text, special=special)
+    tokens = codec.encode(text, special=special, max_tokens=needed)
     leading = codec.added_around[0] if special and options.truncation_side is None else ()
     if 0 < len(leading) < limit < len(tokens):
         return [*leading, *tokens[len(leading) - limit :]]
@@ -189,12 +219,12 @@ def _encode_prediction(codec: TextCodec, texts: RequestTexts, context_length: in
     max_chars = limit * (codec.characters_per_token or len(text))
     if texts.truncate_prediction:
         text = text[:max_chars]
-        tokens = tuple(codec.encode(text, special=False)[:limit])
+        tokens = tuple(codec.encode(text, special=False, max_tokens=limit)[:limit])
     else:
         tokens = _encode_whole_prediction(codec, text, limit, max_chars)
     for line_end in ("\n", "\r\n"):
         if (variant := _LINE_END.sub(line_end, text)) != text:
-            tokens += (PREDICTION_SEPARATOR, *codec.encode(variant, special=False)[:limit])
+            tokens += (PREDICTION_SEPARATOR, *codec.encode(variant, special=False, max_tokens=limit)[:limit])
     return tokens
 
 
@@ -203,9 +233,9 @@ def _encode_whole_prediction(codec: TextCodec, text: str, limit: int, max_chars:
     if len(text) > max_chars:
         got = Described(f"a text of {len(text)} characters")
         raise InvalidRequest("prediction", expected=expected, got=got, hint=hint)
-    tokens = codec.encode(text, special=False)
+    tokens = codec.encode(text, special=False, max_tokens=limit + COUNTED_EXCESS)
     if len(tokens) > limit:
-        raise InvalidRequest("prediction", expected=expected, got=len(tokens), hint=hint)
+        raise InvalidRequest("prediction", expected=expected, got=_counted(tokens, limit), hint=hint)
     return tuple(tokens)
 
 

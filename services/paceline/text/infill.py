@@ -1,5 +1,6 @@
 """Fill-in-the-middle prompts. A model's format is recognised by the markers in its vocabulary."""
 
+import sys
 from dataclasses import dataclass
 
 from paceline.text.codec import TextCodec
@@ -49,12 +50,14 @@ def infill_format(codec: TextCodec) -> InfillFormat:
     raise Unsupported("suffix", problem=problem, hint=f"leave it out, or use a model such as {', '.join(FORMATS)}")
 
 
-def encode_infill(codec: TextCodec, prefix: str, suffix: str, *, special: bool) -> list[int]:
-    """Return the prompt for the text between ``prefix`` and ``suffix``. ``special`` adds tokens such as BOS."""
+def encode_infill(
+    codec: TextCodec, prefix: str, suffix: str, *, special: bool, max_tokens: int = sys.maxsize
+) -> list[int]:
+    """Return the prompt for the text between ``prefix`` and ``suffix``. The options are those of ``codec.encode``."""
     form = infill_format(codec)
     prefix_marker, suffix_marker, *middle = codec.token_ids(form.markers)
-    before = [prefix_marker, *codec.encode(prefix, special=False)]
-    after = [suffix_marker, *codec.encode_continuation(suffix)]
+    before = [prefix_marker, *codec.encode(prefix, special=False, max_tokens=max_tokens)]
+    after = [suffix_marker, *codec.encode_continuation(suffix, max_tokens - len(before))]
     leading = codec.added_around[0] if special else ()
     return [*leading, *(after + before if form.suffix_first else before + after), *middle]
 

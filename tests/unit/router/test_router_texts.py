@@ -66,7 +66,7 @@ def a_call_is_pending() -> bool:
             tools=Toolbox('[{"type": "function", "function": {"name": "f"}}]', "json"),
         ),
         RequestTexts(words=("a", " a", "😀") * 2000),
-        RequestTexts(prompt="<|im_end|>" + LONG, words=(LONG,)),
+        RequestTexts(prompt="<|im_end|>" + LONG, words=("word",)),
         RequestTexts(prompt="short", words=("a",)),
     ],
 )
@@ -272,9 +272,9 @@ def test_a_tokenizer_that_drops_text_has_no_length_limit() -> None:
 
 def test_a_text_that_cannot_fit_is_not_encoded() -> None:
     class Deaf(TextCodec):
-        def encode(self, text: str, *, special: bool = True) -> list[int]:
+        def encode(self, text: str, **options: Any) -> list[int]:
             assert len(text) < 2000, "it costs seconds"
-            return super().encode(text, special=special)
+            return super().encode(text, **options)
 
     codec = Deaf(fake_tokenizer_files())
     for texts in (RequestTexts(prompt="a" * 10**6), RequestTexts(messages=(("user", "a" * 10**6),))):

@@ -17,7 +17,7 @@ from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
 from paceline.types.errors import Described, InvalidRequest, NotFound, Unsupported, quoted
-from paceline.types.requests import Request
+from paceline.types.requests import PromptOptions, Request
 
 _NO_TOKEN_LIMIT = 2**31  # clients may count more tokens than the context holds
 _CHAT_FIELDS = (
@@ -79,10 +79,8 @@ class TokenizerEndpoints:
             warnings = parsed.warnings.as_extension()
         else:
             text = parse_text(request.prompt, "prompt")
-            add_special = request.add_special_tokens is not False
-            tokens = await self._encode(
-                codec, RequestTexts(text) if add_special and text else RequestTexts(words=(text,))
-            )
+            options = PromptOptions(add_special_tokens=request.add_special_tokens)
+            tokens = await self._encode(codec, RequestTexts(text, options=options)) if text else []
         return {"count": len(tokens), "max_model_len": context_length, "tokens": tokens, "token_strs": None, **warnings}
 
     async def count_tokens(self, parsed: ParsedRequest) -> dict[str, Any]:
@@ -108,8 +106,7 @@ class TokenizerEndpoints:
     async def _encode(self, codec: TextCodec, texts: RequestTexts) -> Sequence[int]:
         if self._text_pool is not None and texts.characters > INLINE_CHARACTERS:
             return await self._text_pool.tokenize(codec, texts, _NO_TOKEN_LIMIT, self._caller.tenant)
-        encoded = encode(codec, texts, _NO_TOKEN_LIMIT)
-        return [*encoded.prompt, *(token for word in encoded.words for token in word)]
+        return list(encode(codec, texts, _NO_TOKEN_LIMIT).prompt)
 
     async def detokenize(self, body: Mapping[str, Any]) -> dict[str, Any]:
         """Decode token ids, including special tokens."""
