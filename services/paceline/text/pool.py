@@ -21,12 +21,13 @@ from paceline.runtime.threads.shares import FairExecutor
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Preformatted, Unavailable, Unsupported
-from paceline.types.images import Pixels, SourceImage
+from paceline.types.images import MAX_FILE_PIXELS, Pixels, SourceImage
 
 PROCESSES_PER_TENANT = 2
 MAX_JOBS = 256  # queued or running
 JOB_TIMEOUT_S = 30.0
 MAX_CODECS = 8  # per process; a process that has loaded more is replaced
+SMALL_IMAGE_PIXELS = 2048 * 2048  # larger images share MAX_FILE_PIXELS, since decoders take up to 16 bytes for each
 INLINE_CHARACTERS = 4096  # 1 to 5 ms of encoding, which is less than a round
 INLINE_CACHE_SIZE = 16  # cached results of inline encoding
 
@@ -51,7 +52,9 @@ class TextPool:
         self._clock = clock
         self._closed = False
         # Each thread waits on one process.
-        self._threads = FairExecutor("tokenization", max_jobs=MAX_JOBS, threads_per_tenant=PROCESSES_PER_TENANT)
+        self._threads = FairExecutor(
+            "tokenization", max_jobs=MAX_JOBS, threads_per_tenant=PROCESSES_PER_TENANT, max_weight=MAX_FILE_PIXELS
+        )
         self._processes: list[_Process] = []
         self._idle: list[_Process] = []
         self._jobs: dict[object, _Job] = {}
@@ -95,11 +98,14 @@ class TextPool:
 
     async def decode_image(self, image: SourceImage, max_pixels: int, tenant: str) -> DecodedImage:
         """See ``images.decoding``. Also raises as ``encode`` does."""
-        (width, height, digest, file_size), rgb = await self._run_shared(
-            tenant,
-            object(),
-            lambda process: process.call("decode_image", max_pixels, image.is_base64, payloads=(image.data,)),
-        )
+
+        def decode(room_pixels: int, process: _Process) -> Any:
+            return process.call("decode_image", max_pixels, room_pixels, image.is_base64, payloads=(image.data,))
+
+        result, rgb = await self._run_shared(tenant, object(), partial(decode, SMALL_IMAGE_PIXELS))
+        if isinstance(result, int):  # only the decoder knows for certain how many pixels a file has
+            result, rgb = await self._run_shared(tenant, object(), partial(decode, result), weight=result)
+        width, height, digest, file_size = result
         return DecodedImage(Pixels(width, height, rgb), bytes.fromhex(digest), *file_size)
 
     async def _encode_in_process(
@@ -110,9 +116,9 @@ class TextPool:
         )
         return lengths, memoryview(payload).cast("I")
 
-    async def _run_shared(self, tenant: str, key: object, work: Callable[[_Process], Any]) -> Any:
+    async def _run_shared(self, tenant: str, key: object, work: Callable[[_Process], Any], weight: int = 0) -> Any:
         if (job := self._jobs.get((tenant, key))) is None:
-            future = self._threads.submit(tenant, partial(self._run, work))
+            future = self._threads.submit(tenant, partial(self._run, work), weight)
             job = self._jobs[tenant, key] = _Job(asyncio.wrap_future(future))
         job.num_waiters += 1
         try:

@@ -70,11 +70,19 @@ class Jobs:
         self.payload = b"".join(parts)
         return list(map(len, parts))
 
-    def decode_image(self, max_pixels: int, is_base64: bool) -> tuple[int, int, str, tuple[int, int]]:
-        """Return the width, height and digest of the pixels in the response's payload, and the file's own size."""
-        from paceline.text.images.decoding import decode_image  # noqa: PLC0415  # most processes never need Pillow
+    def decode_image(
+        self, max_pixels: int, room_pixels: int, is_base64: bool
+    ) -> tuple[int, int, str, tuple[int, int]] | int:
+        """Return the width, height and digest of the pixels in the response's payload, and the file's own size.
 
-        pixels, file_size = decode_image(self._connection.recv_bytes(), max_pixels, is_base64=is_base64)
+        If the file has more than ``room_pixels``, return only their number.
+        """
+        from paceline.text.images import decoding  # noqa: PLC0415  # most processes never need Pillow
+
+        with decoding.open_image(self._connection.recv_bytes(), is_base64=is_base64) as image:
+            if (num_pixels := image.width * image.height) > room_pixels:
+                return num_pixels
+            pixels, file_size = decoding.render(image, max_pixels)
         self.payload = pixels.rgb
         digest = hashlib.sha256(f"{pixels.width} {pixels.height} ".encode() + pixels.rgb)
         return pixels.width, pixels.height, digest.hexdigest(), file_size

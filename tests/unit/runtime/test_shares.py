@@ -1,5 +1,6 @@
 """Shares of an amount, turns on threads, and work moved off the event loop."""
 
+import asyncio
 import sys
 import threading
 from collections import Counter
@@ -9,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from paceline.runtime.threads.offload import INLINE_BYTES, offload
-from paceline.runtime.threads.shares import FairExecutor, Shares
+from paceline.runtime.threads.shares import FairExecutor, FairSemaphore, Shares
 from paceline.types.errors import Overloaded, Unavailable
 
 from tests.waiting import PATIENCE_S
@@ -42,6 +43,35 @@ def test_tenants_take_turns() -> None:
         job.result(PATIENCE_S)
     gates["stuck"].set()
     executor.close()
+    assert "".join(order) == "bcabaa"
+
+
+def test_heavy_jobs_wait_for_room_in_turn_and_weightless_ones_pass() -> None:
+    executor, gate = FairExecutor("test", max_jobs=16, threads_per_tenant=2, max_weight=10), threading.Event()
+    executor.submit("a", partial(gate.wait, PATIENCE_S), 6)
+    heavy, light = executor.submit("b", partial(gate.wait, PATIENCE_S), 20), executor.submit("c", int, 1)
+    assert executor.submit("d", int).result(PATIENCE_S) == 0
+    assert not any(job.running() or job.done() for job in (heavy, light))
+    heavy.cancel()
+    assert light.result(PATIENCE_S) == 0
+    too_heavy = executor.submit("b", int, 20)
+    gate.set()
+    assert too_heavy.result(PATIENCE_S) == 0  # it runs alone
+    executor.close()
+
+
+async def test_tenants_take_turns_at_a_semaphore_and_cancelled_waiters_hold_nothing() -> None:
+    semaphore, order = FairSemaphore(), list[str]()
+
+    async def enter(tenant: str) -> None:
+        async with semaphore.turn(tenant):
+            order.append(tenant)
+
+    async with semaphore.turn("a"):
+        tasks = [asyncio.create_task(enter(tenant), eager_start=True) for tenant in "aaaxybbc"]
+        tasks[4].cancel()  # while it waits
+    tasks[3].cancel()  # just after it got the permit
+    await asyncio.wait(tasks, timeout=PATIENCE_S)
     assert "".join(order) == "bcabaa"
 
 

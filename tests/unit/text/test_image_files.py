@@ -1,14 +1,15 @@
 """An image is decoded to what a viewer would show, and a bad one is refused with the reason."""
 
 import base64
+import random
 import struct
 
 import pytest
-from paceline.text.images.decoding import decode_image
+from paceline.text.images.decoding import open_image, render
 from paceline.text.images.headers import check_file
 from paceline.types.errors import InvalidRequest
 from paceline.types.images import MAX_FILE_BYTES
-from PIL import Image
+from PIL import Image, ImageDraw
 
 from bench.lib.pictures import file_of, huge_png
 
@@ -21,8 +22,13 @@ def halves():
     return image
 
 
+def decode_image(data, max_pixels):
+    with open_image(data, is_base64=True) as image:
+        return render(image, max_pixels)
+
+
 def decoded(file, max_pixels=1 << 20):
-    pixels, size = decode_image(base64.b64encode(file), max_pixels, is_base64=True)
+    pixels, size = decode_image(base64.b64encode(file), max_pixels)
     return Image.frombytes("RGB", pixels[:2], pixels.rgb), size
 
 
@@ -54,6 +60,67 @@ def test_files_as_people_save_them(file, colour):
     image, size = decoded(file)
     assert image.size == size == (64, 32)
     assert image.getpixel((4, 16)) == pytest.approx(colour, abs=8)
+
+
+def drawn(mode, ground, *inks):
+    """Return an image with a bar of each ink, the first at (4, 4) and the second at (4, 14)."""
+    image = Image.new(mode, (64, 32), ground)
+    for index, ink in enumerate(inks):
+        ImageDraw.Draw(image).rectangle((2, 2 + 10 * index, 60 >> 3 * index, 8 + 10 * index), ink)
+    return image
+
+
+def transparent_files(level):
+    """Return a bar of this grey on transparency, in every way that a file can say so."""
+    rgba = drawn("RGBA", (level, level, level, 0), (level, level, level, 255))
+    palette = drawn("P", 0, 1)
+    palette.putpalette([level] * 6)
+    return [
+        file_of(rgba),
+        file_of(rgba, "WEBP", lossless=True),
+        file_of(drawn("LA", (level, 0), (level, 255))),
+        file_of(palette, transparency=0),
+        file_of(palette, transparency=bytes([0, 254])),
+        file_of(palette, "GIF", transparency=0),
+        file_of(drawn("L", level ^ 1, level), transparency=level ^ 1),
+        file_of(drawn("RGB", (level ^ 1,) * 3, (level,) * 3), transparency=(level ^ 1,) * 3),
+        file_of(drawn("I;16", 257 * level ^ 1, 257 * level), transparency=257 * level ^ 1),
+    ]
+
+
+@pytest.mark.parametrize(("ink", "ground"), [(255, 0), (225, 0), (0, 255), (128, 255)])
+def test_transparency_becomes_a_background_that_contrasts_with_what_is_visible(ink, ground):
+    for index, file in enumerate(transparent_files(ink)):
+        image, _ = decoded(file)
+        assert image.getpixel((0, 0)) == (ground,) * 3, index
+        assert image.getpixel((4, 4)) == pytest.approx((ink,) * 3, abs=1), index
+
+
+@pytest.mark.parametrize(
+    ("inks", "ground"), [(("black", "white"), GREY), (("white", "black"), GREY), (("red", "white"), (0, 0, 0))]
+)
+def test_a_small_part_in_another_colour_stays_visible(inks, ground):
+    assert decoded(file_of(drawn("RGBA", (0, 0, 0, 0), *inks)))[0].getpixel((0, 0)) == ground
+
+
+@pytest.mark.parametrize("mode", ["RGB", "RGBA", "L", "P", "1"])
+def test_an_opaque_image_has_the_pixels_of_scaling_it_whole(mode):
+    noise = Image.frombytes("RGB", (160, 100), random.Random(0).randbytes(48_000))
+    image = noise.resize((1600, 1000)).convert(mode)  # more than one strip
+    expected = image.convert("RGB").resize((800, 500), Image.Resampling.LANCZOS)
+    assert decoded(file_of(image, compress_level=0), 400_000)[0].tobytes() == expected.tobytes()
+
+
+def test_partial_transparency_is_blended():
+    image = Image.frombytes("RGBA", (64, 64), bytes(value // 2 for value in random.Random(0).randbytes(4 * 64 * 64)))
+    expected = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image).convert("RGB")
+    assert decoded(file_of(image))[0].tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize("size", [(64_000_000, 1), (1, 64_000_000)])
+def test_a_side_that_would_take_gigabytes_to_scale_is_refused(size):
+    with pytest.raises(InvalidRequest, match="at most 1000000 pixels on a side"):
+        decoded(huge_png(*size))
 
 
 @pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP"])
@@ -89,7 +156,7 @@ def test_base64_may_be_wrapped_unpadded_or_url_safe():
     file = file_of(Image.new("L", (1016, 1016))) + b"\xff\xfe\xfd\xfc"  # the alphabets differ within this size
     for text in (base64.encodebytes(file), base64.urlsafe_b64encode(file).rstrip(b"=")):
         check_file(text, is_base64=True)
-        assert decode_image(text, 1 << 20, is_base64=True)[1] == (1016, 1016)
+        assert decode_image(text, 1 << 20)[1] == (1016, 1016)
 
 
 def huge_files():

@@ -4,11 +4,13 @@ import binascii
 import io
 import math
 import warnings
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 
 from PIL import Image, ImageOps, UnidentifiedImageError
 
 from paceline.text.images.headers import from_base64, require_few_pixels
+from paceline.text.images.transparency import flatten
 from paceline.types.errors import InvalidRequest, reason_of
 from paceline.types.images import Pixels
 
@@ -18,16 +20,20 @@ _ORIENTATION = 0x0112
 _RESEND = "send a whole PNG, JPEG, WebP or GIF file"
 
 
-def decode_image(data: bytes, max_pixels: int, *, is_base64: bool) -> tuple[Pixels, tuple[int, int]]:
-    """Return its first frame within ``max_pixels``, and its upright size before that. Raises InvalidRequest."""
+@contextmanager
+def open_image(data: bytes, *, is_base64: bool) -> Iterator[Image.Image]:
+    """Yield an image of which only the header has been read. Any failure to decode it raises InvalidRequest."""
     try:
         content = from_base64(data) if is_base64 else data
     except binascii.Error as error:
         raise InvalidRequest("image", problem="Could not process image: it is not base64", hint=_RESEND) from error
     try:
-        with warnings.catch_warnings(action="ignore"), Image.open(io.BytesIO(content), formats=FORMATS) as image:
+        with (
+            warnings.catch_warnings(action="ignore"),
+            closing(Image.open(io.BytesIO(content), formats=FORMATS)) as image,
+        ):
             require_few_pixels(*image.size)
-            return _render(image, max_pixels)
+            yield image
     except InvalidRequest:
         raise
     except Exception as error:  # a corrupt file can raise anything
@@ -36,7 +42,8 @@ def decode_image(data: bytes, max_pixels: int, *, is_base64: bool) -> tuple[Pixe
         raise InvalidRequest("image", problem=f"Could not process image: {cause}", hint=_RESEND) from error
 
 
-def _render(image: Image.Image, max_pixels: int) -> tuple[Pixels, tuple[int, int]]:
+def render(image: Image.Image, max_pixels: int) -> tuple[Pixels, tuple[int, int]]:
+    """Return the first frame within ``max_pixels``, and its upright size before that."""
     width, height = image.size
     scale = min(1.0, math.sqrt(max_pixels / (width * height)))
     short_side = max(1, int(scale * min(width, height)))
@@ -44,18 +51,10 @@ def _render(image: Image.Image, max_pixels: int) -> tuple[Pixels, tuple[int, int
     size = (long_side, short_side) if width >= height else (short_side, long_side)
     image.draft(None, size)  # a JPEG then decodes at a fraction of its size
     image.load()
-    rgb = _as_rgb(image).resize(size, Image.Resampling.LANCZOS)
+    rgb = flatten(image).resize(size, Image.Resampling.LANCZOS)
     with suppress(Exception):  # viewers ignore damaged metadata
         orientation = rgb.getexif()[_ORIENTATION] = image.getexif()[_ORIENTATION]
         rgb = ImageOps.exif_transpose(rgb)
         if orientation in _UPRIGHT_SWAPS_SIDES:
             width, height = height, width
     return Pixels(*rgb.size, rgb.tobytes()), (width, height)
-
-
-def _as_rgb(image: Image.Image) -> Image.Image:
-    if image.mode.startswith("I"):  # 16 bits of grey, which converting would clip to white
-        return image.convert("I").point(lambda value: value / 256).convert("L").convert("RGB")
-    if not image.has_transparency_data:
-        return image.convert("RGB")
-    return Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA")).convert("RGB")

@@ -8,6 +8,7 @@ from paceline.types.errors import Described, InvalidRequest
 from paceline.types.images import MAX_FILE_BYTES, MAX_FILE_PIXELS
 
 HEAD_BYTES = 48 << 10  # the decoder checks a size that comes later
+MAX_SIDE_PIXELS = 1_000_000  # as in libpng; scaling takes 48 bytes for each pixel of a side
 _MAX_JPEG_SEGMENTS = 64
 _JPEG_FRAMES = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC}
 _FROM_URL_SAFE = bytes.maketrans(b"-_", b"+/")
@@ -33,7 +34,11 @@ def from_base64(data: bytes) -> bytes:
 def require_few_pixels(width: int, height: int) -> None:
     if width * height > MAX_FILE_PIXELS:
         expected = f"an image of at most {MAX_FILE_PIXELS // 10**6} million pixels"
-        raise InvalidRequest("image", expected=expected, got=Described(f"{width} by {height}"), hint=_SCALE_DOWN)
+    elif max(width, height) > MAX_SIDE_PIXELS:
+        expected = f"an image of at most {MAX_SIDE_PIXELS} pixels on a side"
+    else:
+        return
+    raise InvalidRequest("image", expected=expected, got=Described(f"{width} by {height}"), hint=_SCALE_DOWN)
 
 
 def _declared_size(head: bytes) -> tuple[int, int]:
