@@ -219,7 +219,9 @@ async def test_a_full_store_evicts_images_which_are_then_sent_again(qwen):
             chat = [user(noise(seed), "What?")]
             require_reference(qwen, chat, await ask(served.http, chat))
         too_large = await served.http.post(CHAT, json={"messages": as_request([user(noise(4, (200, 200)))])})
-        assert (too_large.status_code, "images.cache_bytes" in too_large.text) == (429, True)
+        assert (too_large.status_code, "images.cache_bytes" in too_large.text) == (400, True)
+        too_many = await served.http.post(CHAT, json={"messages": as_request([user(*map(noise, range(5, 9)))])})
+        assert (too_many.status_code, "at most 70000 bytes" in too_many.text) == (400, True)
 
 
 async def test_budgets_the_audit_log_and_a_fallback_to_a_text_model(qwen, tmp_path):

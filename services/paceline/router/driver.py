@@ -60,7 +60,9 @@ class Driver:
         pool: TextPool,
     ) -> None:
         self.codecs = Codecs()
-        self.images = ImageUploads(pool, rounds.workers, partial(self._link, Side.VERIFIER))
+        self.images = ImageUploads(
+            pool, rounds.workers, partial(self._link, Side.VERIFIER), clock, rounds.policy.heartbeat_timeout_s
+        )
         self._rounds = rounds
         self._deliver = deliver
         self._clock = clock
@@ -325,9 +327,7 @@ class Driver:
         verifier = self._rounds.workers.verifiers.get(call.address)
         if session is None or verifier is None or verifier.info.images is None:
             raise Unavailable("the session or its verifier is gone")
-        await self.images.send_missing(
-            call.address, verifier.info.images, session.spec.cache_scope, session.spec.images
-        )
+        await self.images.send_missing(verifier, session.spec.cache_scope, session.spec.images)
 
     async def _release(self, calls: Sequence[Release]) -> None:
         try:

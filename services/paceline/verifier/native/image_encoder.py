@@ -8,6 +8,7 @@ from functools import partial
 
 from paceline.engine.vision.images import NativeImages, StoredImage
 from paceline.runtime.threads.compute import ComputeThread
+from paceline.runtime.threads.shares import FairSemaphore
 from paceline.verifier.native.schedule import MAX_ITL_SLOWDOWN
 from paceline.verifier.native.verifier import ImageWait, NativeVerifier
 
@@ -17,7 +18,7 @@ MAX_TURN_S = 0.25  # a step with a long prefill would otherwise earn the tower s
 
 
 class ImageEncoder:
-    """Sessions take turns image by image. ``wake`` is called when one may run again."""
+    """Tenants take turns image by image, and so do their sessions. ``wake`` is called when one may run again."""
 
     def __init__(
         self, verifier: NativeVerifier, images: NativeImages, thread: ComputeThread, wake: Callable[[], None]
@@ -26,7 +27,7 @@ class ImageEncoder:
         self._images = images
         self._thread = thread
         self._wake = wake
-        self._tower = asyncio.Lock()
+        self._tower = FairSemaphore()
         self._tasks: set[asyncio.Task[None]] = set()  # one for each waiting session
         self._turn_ends_s = 0.0
 
@@ -53,7 +54,7 @@ class ImageEncoder:
         self._wake()
 
     async def _encode(self, wait: ImageWait, image: StoredImage) -> None:
-        async with self._tower:
+        async with self._tower.turn(wait.session.ledger.opening.tenant):
             if image.embeddings is None and wait.session.is_open:
                 inputs = await asyncio.to_thread(self._images.preprocess, image)
                 await self._thread.run(partial(self._images.encode, image, inputs, self._pause))
