@@ -19,7 +19,7 @@ from paceline.text.tools.formats import FORMATS, JSON
 from paceline.types.chat import CONTEXT_LIMIT
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, Described, InvalidRequest
 from paceline.types.images import MARKER, ImageTokens
-from paceline.types.params import MAX_BAD_WORD_TOKENS, MAX_PREDICTION_TOKENS, PREDICTION_SEPARATOR
+from paceline.types.params import MAX_PREDICTION_TOKENS, PREDICTION_SEPARATOR
 from paceline.types.requests import (
     DEFAULT_PROMPT_OPTIONS,
     Content,
@@ -96,7 +96,7 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: To
     """Encode a request's texts.
 
     Raises:
-        InvalidRequest: a text is too long, or the chat template rejects the messages.
+        InvalidRequest: the prompt or the prediction is too long, or the chat template rejects the messages.
         Unsupported: the model has no chat template.
     """
     cache = cache or TokenCache()
@@ -125,7 +125,7 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: To
         if len(prompt) >= context_length:
             raise _length_error(field, _counted(prompt, context_length), context_length)
         require_prompt_fits(len(prompt), context_length, field)
-    words = tuple(_encode_word(codec, word) for word in texts.words)
+    words = tuple(tuple(codec.encode(word, special=False)) for word in texts.words)
     prediction = _encode_prediction(codec, texts, context_length) if texts.prediction else ()
     return EncodedTexts(tuple(prompt), words, prediction, _rewrite(codec, texts, cache), image_starts)
 
@@ -140,14 +140,6 @@ def _tokens_needed(options: PromptOptions, context_length: int) -> int:
     """Return how many of a prompt's first tokens decide the result. Keeping its end takes all."""
     keeps_end = options.max_tokens(context_length) is not None and options.truncation_side != "right"
     return sys.maxsize if keeps_end else context_length + COUNTED_EXCESS
-
-
-def _encode_word(codec: TextCodec, word: str) -> tuple[int, ...]:
-    tokens = codec.encode(word, special=False, max_tokens=MAX_BAD_WORD_TOKENS + COUNTED_EXCESS)
-    if len(tokens) > MAX_BAD_WORD_TOKENS:
-        expected = f"sequences of 1 to {MAX_BAD_WORD_TOKENS} tokens"
-        raise InvalidRequest("bad_words", expected=expected, got=_counted(tokens, MAX_BAD_WORD_TOKENS))
-    return tuple(tokens)
 
 
 def _encode_image_chat(

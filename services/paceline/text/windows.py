@@ -5,43 +5,55 @@ their overlap, where both must have the same tokens and words. Words are tokenis
 is exact. With BPE so is one within a word, since a sequence is its text's encoding if each pair of neighbours is.
 """
 
+import re
 from bisect import bisect_left
+from collections.abc import Sequence
+from typing import Any
 
 from tokenizers import Tokenizer
 from tokenizers.models import BPE
 
+from paceline.types.errors import InvalidRequest
+
 WINDOW_CHARACTERS = 32_768
-OVERLAP_CHARACTERS = 1024
-MAX_WHOLE_TOKENS = 1 << 20  # more would not fit in a router's memory
+PASSES = ((WINDOW_CHARACTERS, 1024), (262_144, 65_536))  # a window's size and overlap; the second is seldom needed
 UNMERGED_CHARACTER = "\x01"  # vocabularies do not join it to the text that follows
+_WHITESPACE = re.compile(r"[^\S\x1c-\x1f]*")  # as tokenizers define it
+_LOOKAHEAD_CHARACTERS = 32
 
 
 class _Window:
-    """The tokens of ``text[start:end]``. Positions are those of the whole text."""
+    """The tokens of a text from ``start`` to ``end``, and a few more. Positions are those of the whole text."""
 
-    def __init__(self, tokenizer: Tokenizer, text: str, start: int, end: int) -> None:
+    def __init__(self, tokenizer: Tokenizer, text: str, start: int, end: int, blank_until: int = 0) -> None:
+        """``blank_until`` is the previous window's, so that a long run of whitespace is scanned once."""
+        blank = _WHITESPACE.match(text, max(end, blank_until))
+        self.end, self.blank_until = end, blank.end() if blank else end
         lead = UNMERGED_CHARACTER if start else ""  # takes the space that some tokenizers put before a text
-        self._encoding = tokenizer.encode(lead + text[start:end], add_special_tokens=False)
+        # How whitespace is divided depends on its last line break and on what follows it, however far away they are.
+        skipped = text[end : self.blank_until]
+        ahead = "\n" if "\n" in skipped or "\r" in skipped else skipped[:1]
+        piece = lead + text[start:end] + ahead + text[self.blank_until : self.blank_until + _LOOKAHEAD_CHARACTERS]
+        self._encoding: Any = tokenizer.encode(piece, add_special_tokens=False)
         self._origin = start - len(lead)
+        self._length = len(piece)
         self.ids: list[int] = self._encoding.ids
-        self.end = min(end, len(text))
 
     def position(self, index: int) -> int:
-        return self._origin + int(self._encoding.token_to_chars(index)[0])
+        return self._origin + int(self._encoding.token_to_chars(index)[0] if index < len(self.ids) else self._length)
 
     def index(self, position: int) -> int:
         """Return the first token that starts at or after a position."""
         return bisect_left(range(len(self.ids)), position, key=self.position)
 
     def starts_word(self, index: int) -> bool:
-        return not index or self._encoding.token_to_word(index) != self._encoding.token_to_word(index - 1)
+        return not index or bool(self._encoding.token_to_word(index) != self._encoding.token_to_word(index - 1))
 
     def covers_word(self, position: int) -> bool:
         """Whether the tokens reach the end of the word there. Dropping an unknown character shifts their positions."""
         word = self._encoding.token_to_word(self.index(position))
         after = self._encoding.word_to_tokens(word)[1]
-        end = self.position(after) if after < len(self.ids) else self.end
-        return self._origin + int(self._encoding.word_to_chars(word)[1]) == end
+        return self._origin + int(self._encoding.word_to_chars(word)[1]) == self.position(after)
 
     def between(self, start: int, end: int) -> list[tuple[int, int, bool]]:
         indices = range(self.index(start), self.index(end))
@@ -54,24 +66,31 @@ class _Window:
 
 
 def encode_in_windows(
-    tokenizer: Tokenizer,
-    text: str,
-    max_tokens: int,
-    *,
-    size: int = WINDOW_CHARACTERS,
-    overlap: int = OVERLAP_CHARACTERS,
+    tokenizer: Tokenizer, text: str, max_tokens: int, passes: Sequence[tuple[int, int]] = PASSES
 ) -> list[int]:
-    """Return a text's tokens, without adding special ones. It may stop once there are more than ``max_tokens``."""
+    """Return a text's tokens, without adding special ones. It may stop once there are more than ``max_tokens``.
+
+    Raises InvalidRequest if even the largest windows cannot be joined exactly.
+    """
+    for size, overlap in passes:
+        if (tokens := _encode(tokenizer, text, max_tokens, size, overlap)) is not None:
+            return tokens
+    problem = "it has a run of similar characters that is too long for this model's tokenizer"
+    raise InvalidRequest("prompt", problem=problem, hint="shorten the run, or divide it with spaces")
+
+
+def _encode(tokenizer: Tokenizer, text: str, max_tokens: int, size: int, overlap: int) -> list[int] | None:
+    """Return None if a join was not exact. It still counts to the end, since that may show the text to be too long."""
     tokens: list[int] = []
     window, first, is_exact = _Window(tokenizer, text, 0, size), 0, True
     quarter = overlap // 4
     while window.end < len(text):
         start = window.boundary(window.end - overlap, window.end - 3 * quarter)
-        following = _Window(tokenizer, text, start, start + size)
+        following = _Window(tokenizer, text, start, start + size, window.blank_until)
         middle = window.end - 2 * quarter
         shared = window.between(middle, middle + quarter)
         agree = bool(shared) and shared == following.between(middle, middle + quarter)
-        is_exact &= agree and not text[middle : window.end].isspace()  # its words depend on how whitespace ends
+        is_exact &= agree
         if is_exact and not any(starts_word for *_, starts_word in shared):
             is_exact = isinstance(tokenizer.model, BPE) and window.covers_word(middle) and following.covers_word(middle)
         join = middle if agree else start
@@ -79,7 +98,4 @@ def encode_in_windows(
         if len(tokens) > max_tokens:
             return tokens
         window, first = following, following.index(join)
-    tokens += window.ids[first:]
-    if is_exact or len(tokens) > MAX_WHOLE_TOKENS:
-        return tokens
-    return list(tokenizer.encode(text, add_special_tokens=False).ids)
+    return tokens + window.ids[first:] if is_exact else None

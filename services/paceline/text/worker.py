@@ -14,6 +14,7 @@ from itertools import chain
 from multiprocessing.connection import Connection
 from typing import Any
 
+from paceline.runtime.machine.heap import release_free_memory
 from paceline.runtime.programs.process import follow_parent
 from paceline.runtime.strict_json import parse_json
 from paceline.text.codec import TextCodec
@@ -118,6 +119,7 @@ def main() -> None:
             connection.send_bytes(json.dumps(response).encode())
             connection.send_bytes(jobs.payload)
             jobs.payload = b""
+            release_free_memory()  # another process may need it next
 
 
 if __name__ == "__main__":

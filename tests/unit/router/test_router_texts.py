@@ -66,7 +66,7 @@ def a_call_is_pending() -> bool:
             tools=Toolbox('[{"type": "function", "function": {"name": "f"}}]', "json"),
         ),
         RequestTexts(words=("a", " a", "😀") * 2000),
-        RequestTexts(prompt="<|im_end|>" + LONG, words=("word",)),
+        RequestTexts(prompt="<|im_end|>" + LONG, words=(LONG,)),
         RequestTexts(prompt="short", words=("a",)),
     ],
 )

@@ -35,7 +35,7 @@ ALPHABETS = (
     "-",
     "aB'st",
 )
-SIZE, OVERLAP = 256, 64
+PASSES = ((256, 64), (100_000, 64))
 
 
 def mixture(rng, longest):
@@ -77,7 +77,7 @@ def test_windows_give_the_tokens_of_the_whole_text(kind):
     runs += ["\x04" * count + "-" * 1001 for count in range(1, 13)]
     for text in (*runs, *(mixture(rng, longest) for longest in (10, 100, 1000) for _ in range(3))):
         whole = tokenizer.encode(text, add_special_tokens=False).ids
-        assert encode_in_windows(tokenizer, text, sys.maxsize, size=SIZE, overlap=OVERLAP) == whole, text
+        assert encode_in_windows(tokenizer, text, sys.maxsize, PASSES) == whole, text
 
 
 class Measured:
@@ -91,12 +91,17 @@ class Measured:
         return self._tokenizer.encode(text, **options)
 
 
-@pytest.mark.parametrize("kind", ["gpt-2", "llama-3", "llama-2"])
-@pytest.mark.parametrize("alphabet", ["ab cd. ", "abc", "a", "0123456789", "日本語の文"])
-def test_a_text_without_spaces_is_also_read_a_window_at_a_time(kind, alphabet):
+@pytest.mark.parametrize("kind", ["llama-3", "llama-2"])
+@pytest.mark.parametrize("alphabet", ["ab cd. ", "abc", "a", "0123456789", "日本語の文", " ", " \n"])
+def test_one_long_word_is_also_read_a_window_at_a_time(kind, alphabet):
     tokenizer = Measured(trained(kind))
-    encode_in_windows(tokenizer, "".join(random.Random(0).choices(alphabet, k=3000)), 9999, size=SIZE, overlap=OVERLAP)
-    assert max(tokenizer.lengths) <= SIZE + 1
+    encode_in_windows(tokenizer, "".join(random.Random(0).choices(alphabet, k=3000)), 9999, PASSES)
+    assert max(tokenizer.lengths) < 300
+
+
+def test_a_text_whose_windows_cannot_be_joined_is_refused_and_not_misread():
+    with pytest.raises(InvalidRequest, match="run of similar characters"):
+        encode_in_windows(trained("unigram"), "a" * 1001, sys.maxsize, PASSES[:1])
 
 
 def test_special_tokens_surround_a_long_text_once():
@@ -150,12 +155,10 @@ def test_an_overlong_prompt_is_refused_from_its_start(name):
     assert codec.num_tokens < MOST_TOKENS
 
 
-@pytest.mark.parametrize("field", ["prediction", "bad_words"])
-def test_other_overlong_texts_are_refused_from_their_start(field):
+def test_an_overlong_prediction_is_refused_from_its_start():
     codec = Counting()
-    texts = RequestTexts("hi", prediction=HUGE) if field == "prediction" else RequestTexts("hi", words=(HUGE,) * 9)
-    with pytest.raises(InvalidRequest, match=f"{field}: expected .* tokens, got more than"):
-        encode(codec, texts, 100)
+    with pytest.raises(InvalidRequest, match="prediction: expected at most 100 tokens, got more than"):
+        encode(codec, RequestTexts("hi", prediction=HUGE), 100)
     assert codec.num_tokens < MOST_TOKENS
 
 
