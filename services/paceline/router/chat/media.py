@@ -28,7 +28,7 @@ _NOT_READ = "only text and images are supported"
 _PROCESSOR_OPTIONS = ("media_io_kwargs", "mm_processor_kwargs")  # of a request
 _SIZE_OPTIONS = ("max_pixels", "min_pixels", "resized_height", "resized_width")  # of a part, for Qwen's models
 _TOOL_LISTINGS = ("_list_tools", "_tool_listing")
-_DEFAULT_TRANSFORMATIONS = ({}, {"oversized_image": "downsize"}, {"oversized_image": None}, None)
+_DEFAULT_TRANSFORMATIONS: Sequence[object] = ({}, {"oversized_image": "downsize"}, {"oversized_image": None}, None)
 
 
 def media_refusal(field: str, medium: str, reason: str = _NOT_READ) -> Unsupported:

@@ -55,7 +55,7 @@ class Translation:
             parsed = parse_chat({**fields, "messages": self.messages, "tools": self.tools.tools})
         except InvalidRequest as error:
             raise error.renamed(self._client_field(error.field)) from None
-        self.media.settle(parsed.messages)
+        self.media.settle(parsed.messages or ())
         self.media.refuse_processor_options(fields)
         self.warnings.extend(parsed.warnings, self._client_field)
         return replace(
