@@ -114,6 +114,8 @@ class RequestOptions(TypedDict, total=False):
     """Constrain the whole output to match a regular expression."""
     grammar: str | None
     """Constrain the output to a Lark grammar."""
+    grammar_prefix: str | None
+    """The beginning of the constrained text, if the prompt ends with it. The output completes it."""
     choice: int
     """Selects one of several different samples for the same seed, 0 to 127. For n completions, make n calls."""
     speculation: Speculation | None

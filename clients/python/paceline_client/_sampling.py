@@ -66,13 +66,16 @@ def _grammar(options: Mapping[str, Any]) -> common_pb2.Grammar | None:
         raise checks.invalid(
             given[1], expected=f"at most one of {', '.join(_GRAMMARS)}", got=Described(" and ".join(given))
         )
+    prefix = "" if options.get("grammar_prefix") is None else checks.text("grammar_prefix", options["grammar_prefix"])
     if not given:
+        if prefix:
+            raise checks.invalid("grammar_prefix", expected=f"it only with one of {', '.join(_GRAMMARS)}", got=prefix)
         return None
     (name,) = given
     source = _schema(options[name]) if name == "json_schema" else checks.text(name, options[name])
     if not 0 < len(source) <= 65536:
         raise checks.invalid(name, expected="1 to 65536 characters", got=len(source))
-    return common_pb2.Grammar(**{_GRAMMARS[name]: source})
+    return common_pb2.Grammar(prefix=prefix, **{_GRAMMARS[name]: source})
 
 
 def _schema(value: str | Mapping[str, Any]) -> str:

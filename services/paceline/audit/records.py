@@ -35,6 +35,7 @@ SOURCE_LETTERS = {source: source.name[0] for source in TokenSource}
 MAX_REFUSED_BYTES = 16_384  # Content limit for rejected requests, whose size was never validated.
 # Options identify a response across a resume, so those that older routers lack are recorded only when they are used.
 _OMITTED_DEFAULTS = {"skip_special_tokens": True, "include_stop_str_in_output": False}
+_NOT_OPTIONS = ("bad_texts", "answer_stops")
 
 
 def hash_tokens(tokens: Iterable[int]) -> str:
@@ -44,11 +45,12 @@ def hash_tokens(tokens: Iterable[int]) -> str:
 
 def sampling_options(sampling: SamplingParams | SamplingRequest) -> dict[str, Any]:
     """Return the sampling options that are set, under the SDK's names."""
-    values = {field.name: getattr(sampling, field.name) for field in fields(sampling) if field.name != "bad_texts"}
+    values = {field.name: getattr(sampling, field.name) for field in fields(sampling) if field.name not in _NOT_OPTIONS}
     grammar, mode = values.pop("grammar"), sampling.verification_mode
     values["verification_mode"] = None if mode is None else mode.name.lower()
     if grammar is not None:
         values["grammar" if grammar.kind is GrammarKind.LARK else grammar.kind.value] = grammar.source
+        values["grammar_prefix"] = grammar.prefix or None
     return {name: value for name, value in values.items() if value not in (None, (), _OMITTED_DEFAULTS.get(name))}
 
 
@@ -110,9 +112,11 @@ class SessionRecords:
         """Return the fields whose cost grows with the request. They are the same for all choices of a prompt."""
         fact, request = self._fact, self._fact.request
         options = sampling_options(fact.sampling or request.sampling)
-        content = {"options": options, "drafter": request.speculation.drafter, **self._input(request)}
+        content: Record = {"options": options, "drafter": request.speculation.drafter, **self._input(request)}
         if not self._keeps_ids or (fact.sampling is None and not _fits_size_limit(content)):
             content = {"options": numeric_options(options)}
+        if fact.sampling is not None and fact.sampling.answer_stops is not None:
+            content["answer_stops"] = True
         return {"prompt_hash": hash_tokens(fact.prompt) if fact.prompt else "", **content}
 
     def _input(self, request: Request) -> Record:

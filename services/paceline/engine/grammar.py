@@ -27,6 +27,7 @@ from paceline.text.codec import TOKENIZER_FILE
 from paceline.text.lark import FLEXIBLE_SPACING, JSON_SPACE
 from paceline.text.reuse import reusable
 from paceline.text.tools.schemas import relaxations
+from paceline.types.capabilities import GRAMMAR_PREFIX
 from paceline.types.errors import Described, InvalidRequest, Unsupported
 from paceline.types.params import Grammar, GrammarKind
 
@@ -281,11 +282,11 @@ class Grammars:
         return self
 
     def state(self, grammar: Grammar, committed: Sequence[int] = ()) -> MatcherState:
-        """Compile a grammar and advance it past the committed tokens. Slow, as it also computes the first mask.
+        """Compile a grammar and advance it past its prefix and the committed tokens. Slow, as it computes a mask.
 
         Raises:
-            InvalidRequest: The grammar is malformed, unsupported, too complex or unsatisfiable, or the committed tokens
-                violate it.
+            InvalidRequest: The grammar is malformed, unsupported, too complex or unsatisfiable, or the prefix or the
+                committed tokens violate it.
             Unsupported: This model's tokenizer cannot be used with grammars.
         """
         tokenizer = self._tokenizer = self._tokenizer or self._read_tokenizer(_field(grammar))
@@ -297,6 +298,8 @@ class Grammars:
                     break
         if isinstance(state, str):
             raise _compile_error(grammar, state)
+        if grammar.prefix:
+            _commit_prefix(state, tokenizer.greedy_tokenize(grammar.prefix))
         state.commit(committed)
         if state.failure:
             got = Described(f"an error: {state.failure}")
@@ -349,6 +352,13 @@ def _parse_tokenizer(files: Mapping[str, bytes], eos: tuple[int, ...]) -> LLToke
 
 def make_grammars(files: Mapping[str, bytes], *, eos: Sequence[int], vocab_size: int) -> Grammars:
     return Grammars(files[TOKENIZER_FILE], eos=eos, vocab_size=vocab_size)
+
+
+def _commit_prefix(state: MatcherState, tokens: Sequence[int]) -> None:
+    state.commit(tokens)
+    if state.failure:
+        expected, got = "a beginning that the structured output allows", Described("one that it does not")
+        raise InvalidRequest(GRAMMAR_PREFIX, expected=expected, got=got, hint="correct it, or start again without it")
 
 
 def _field(grammar: Grammar) -> str:

@@ -14,10 +14,12 @@ from paceline.text.output_processor import TokenReader, make_stop_matcher
 from paceline.text.reasoning import Block, ReasoningMarkers
 from paceline.text.reasoning_grammar import Budget
 from paceline.text.reasoning_splitter import Kind, Part, ReasoningSplitter
+from paceline.text.stop_strings import NO_TOKEN
 from paceline.text.tools.formats import FORMATS, JSON
 from paceline.text.tools.parser import ToolCallParser
 from paceline.text.unclosed_calls import UnclosedCalls
 from paceline.types.chat import Delta, ParsedCall, ParsedReasoning, ParsedText, ReasoningFormat, ToolDelta
+from paceline.types.params import AnswerStops
 from paceline.types.requests import ToolCall
 
 _CALL_ID_DIGITS = 24
@@ -35,6 +37,7 @@ class OutputSpec:
     enforced_tools: Collection[str] = ()  # a grammar constrains their calls, so no tag can be missing from them
     max_calls: int | None = None  # further calls are dropped
     stop: Sequence[str] = ()
+    answer_stops: AnswerStops | None = None
     budget: Budget | None = None
     skip_special_tokens: bool = True
     include_stop: bool = False
@@ -61,7 +64,7 @@ class ChatOutputParser:
         self._reader = reader
         self._session_id = session_id
         self._stop_matcher = make_stop_matcher(
-            spec.stop, reader, skip_special=spec.skip_special_tokens, include_stop=spec.include_stop
+            spec.stop, spec.answer_stops, reader, skip_special=spec.skip_special_tokens, include_stop=spec.include_stop
         )
         self._splitter = ReasoningSplitter(spec.reasoning, block) if spec.reasoning else None
         self._tags = {token: tag for tag, token in spec.reasoning.token_ids.items()} if spec.reasoning else {}
@@ -76,7 +79,9 @@ class ChatOutputParser:
         )
         self._tools = make_tool_parser() if spec.tools else None
         self._tool_markers = FORMATS[spec.tool_format].markers if self._tools else ()
-        self._unclosed = UnclosedCalls(FORMATS[spec.tool_format].openers if self._tools else (), make_tool_parser)
+        # A grammar does not constrain the reasoning, so a call within it might violate its schema.
+        openers = FORMATS[spec.tool_format].openers if self._tools and not spec.enforced_tools else ()
+        self._unclosed = UnclosedCalls(openers, make_tool_parser)
         self._calls: list[tuple[ParsedCall, list[str]]] = []  # each with the fragments of its arguments
         self._dropping_calls = False
         self._finished = False
@@ -113,7 +118,7 @@ class ChatOutputParser:
         """
         if not self._finished:
             self._finished = True
-            text = self._before_stop(self._reader.flush(), flush=True)
+            text = "" if self._stop_matcher.stopped_by else self._stop_matcher.finish(self._reader.flush())
             if self._splitter is None:
                 self._add_content(text)
             else:
@@ -153,7 +158,7 @@ class ChatOutputParser:
         """Return a token's text, within the stop strings. Special tokens may be skipped outside markers and calls."""
         text = self._reader.feed(token)
         if self._reader.is_text(token):
-            return self._before_stop(text, flush=is_marker)
+            return self._before_stop(text, token, flush=is_marker)
         matcher = self._stop_matcher
         if matcher.stopped_by is not None or not text:
             return ""
@@ -161,16 +166,16 @@ class ChatOutputParser:
         in_arguments = self._tools is not None and (self._tools.may_be_in_arguments or self._unclosed.in_arguments)
         is_marker = is_marker or in_arguments or any(text in marker for marker in self._tool_markers)
         if not self._spec.skip_special_tokens:
-            return self._before_stop(text, flush=is_marker)
-        preceding = self._before_stop(matcher.placeholder(text), flush=is_marker)
+            return self._before_stop(text, token, flush=is_marker)
+        preceding = self._before_stop(matcher.placeholder(text), token, flush=is_marker)
         is_kept = is_marker and (self._spec.include_stop or not matcher.stopped_by)
         return preceding + text if is_kept else preceding
 
-    def _before_stop(self, text: str, *, flush: bool) -> str:
+    def _before_stop(self, text: str, token: int = NO_TOKEN, *, flush: bool) -> str:
         if self._stop_matcher.stopped_by is not None:
             return ""
-        text = self._stop_matcher.feed(text)
-        return text + self._stop_matcher.flush() if flush else text
+        text = self._stop_matcher.feed(text, token)
+        return text + self._stop_matcher.flush() if flush and not self._stop_matcher.stopped_by else text
 
     def _split(self, splitter: ReasoningSplitter, token: int, text: str, tag: str) -> None:
         was_reasoning, budget = splitter.in_reasoning, self._spec.budget

@@ -7,17 +7,18 @@ and finish reason as processing them round by round.
 import codecs
 import re
 from codecs import utf_8_decode
-from collections.abc import Callable, Mapping, Sequence
-from itertools import islice
+from collections.abc import Callable, Container, Mapping, Sequence
+from itertools import groupby, islice
 from typing import Protocol
 
 from tokenizers import Tokenizer, decoders, pre_tokenizers
 
 from paceline.runtime.threads.failure_isolation import panics_as_errors
-from paceline.text.stop_strings import StopMatcher
+from paceline.text.answer_stops import AnswerStopMatcher
+from paceline.text.stop_strings import NO_TOKEN, StopMatcher
 from paceline.types.errors import Described, InvalidRequest
 from paceline.types.messages import Finish, FinishReason
-from paceline.types.params import SamplingParams
+from paceline.types.params import AnswerStops, SamplingParams
 
 # Detokenization works on bytes, because byte-level and byte-fallback tokenizers split characters anywhere. This way a
 # complete character is recognised at once, a literal U+FFFD is an ordinary character, and invalid bytes become U+FFFD
@@ -222,11 +223,14 @@ class Detokenizer:
 
 
 def make_stop_matcher(
-    stop: Sequence[str], reader: TokenReader, *, skip_special: bool, include_stop: bool
+    stop: Sequence[str], answer: AnswerStops | None, reader: TokenReader, *, skip_special: bool, include_stop: bool
 ) -> StopMatcher:
     """The verifier and the router's chat parser must cut an output at the same place."""
-    skipped = reader.special_tokens_in(stop) if stop and skip_special else {}
-    return StopMatcher(stop, list(skipped.values()), include_stop=include_stop)
+    skipped = list(reader.special_tokens_in(stop).values()) if stop and skip_special else []
+    if answer is None:
+        return StopMatcher(stop, skipped, include_stop=include_stop)
+    is_shown = reader.is_text if skip_special else lambda _: True
+    return AnswerStopMatcher(stop, skipped, answer, is_shown, include_stop=include_stop)
 
 
 class OutputProcessor:
@@ -268,6 +272,7 @@ class OutputProcessor:
         self._detokenizer = detokenizer
         self._matcher = make_stop_matcher(
             params.stop,
+            params.answer_stops,
             detokenizer,
             skip_special=params.skip_special_tokens,
             include_stop=params.include_stop_str_in_output,
@@ -291,18 +296,28 @@ class OutputProcessor:
         assert self.finish is None, f"token {token} after the end: {self.finish}"
         self.committed += 1
         is_stop = token in self.stop_tokens
-        text = self._read(token) if not is_stop or self._params.include_stop_str_in_output else ""
+        has_text = not is_stop or self._params.include_stop_str_in_output
+        text = self._matcher.feed(self._read(token), token) if has_text else ""
         if is_stop:
             self.finish = Finish(FinishReason.STOP, stop_token_id=token)
         elif self.committed == self._max_tokens:
             self.finish = Finish(FinishReason.LENGTH)
-        if self.finish is not None:
-            text += self._detokenizer.flush()
-        text = self._matcher.feed(text)
+        if self.finish is not None and self._matcher.stopped_by is None:
+            text += self._matcher.finish(self._detokenizer.flush())
         if self._matcher.stopped_by is not None:
             self.finish = Finish(FinishReason.STOP, stop_string=self._matcher.stopped_by)
         self.remaining = 0 if self.finish else self.remaining - 1
-        return text if self.finish is None else text + self._matcher.flush()
+        return text
+
+    def skip(self, tokens: Sequence[int], markers: Container[int]) -> bool:
+        """Read tokens that are already counted as committed. Return False if they contain a stop string."""
+        for marker, run in groupby(tokens, lambda token: token if token in markers else NO_TOKEN):
+            texts = map(self._read, run)
+            for text in ["".join(texts)] if marker == NO_TOKEN else texts:
+                self._matcher.feed(text, marker)
+                if self._matcher.stopped_by is not None:
+                    return False
+        return True
 
     def _read(self, token: int) -> str:
         text = self._detokenizer.feed(token)
@@ -320,6 +335,7 @@ class OutputProcessor:
 #
 # The longest stop string plus two characters is therefore enough. A character has at most 4 bytes, and every text token
 # adds at least one. Given that no earlier token finished the output, the last token decides whether it has finished.
+# With ``answer_stops``, the earlier tokens are read too, because any of them may have ended the reasoning.
 
 
 def resume(
@@ -346,10 +362,11 @@ def resume(
     text_indices = (index for index in range(len(committed) - 1, -1, -1) if is_text(committed[index]))
     begin = next(islice(text_indices, num_replayed - 1, None), 0)
     preceding = committed[:begin]
-    processor = OutputProcessor(
-        params, max_tokens=max_tokens, eos=eos, detokenizer=detokenizer([*prompt, *preceding]), committed=begin
-    )
+    reader = detokenizer(prompt if params.answer_stops else [*prompt, *preceding])
+    processor = OutputProcessor(params, max_tokens=max_tokens, eos=eos, detokenizer=reader, committed=begin)
     past_end = len(committed) > max_tokens or not params.ends(eos).isdisjoint(preceding)
+    if params.answer_stops is not None:
+        past_end |= not processor.skip(preceding, {token for _, token in params.answer_stops.token_ids})
     for token in committed[begin:]:
         if past_end or processor.finish is not None:
             raise InvalidRequest(

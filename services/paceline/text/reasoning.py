@@ -17,11 +17,16 @@ def pieces(marker: str) -> list[str]:
     return [piece for piece in _TAG.split(marker) if piece]
 
 
+def has_tag(text: str) -> bool:
+    return _TAG.search(text) is not None
+
+
 class Block(Enum):
     """The state of the reasoning block at the end of a prompt."""
 
     ABSENT = auto()  # the model may open it
     OPEN = auto()
+    WITHIN = auto()  # it is open and has text, which the output continues
     CLOSED = auto()  # the template has turned reasoning off
     ANSWERING = auto()  # it has also written ``answer_start``, or the output continues an answer
 
@@ -80,6 +85,20 @@ class ReasoningMarkers:
         """Return the state after an assistant's text that the output continues. The text must not be blank."""
         opened = message.rfind(self.start)
         return Block.OPEN if opened >= 0 and self.end not in message[opened:] else Block.ANSWERING
+
+    def open(self, prompt: str) -> str:
+        """End a prompt at the start of a reasoning block, also if the template has turned reasoning off."""
+        if self.block_after(prompt) is Block.ANSWERING:
+            prompt = prompt.rstrip().removesuffix(self.answer_start)
+        markers = self.variant_after(prompt)
+        block = markers.block_after(prompt)
+        if block is Block.OPEN:
+            return prompt
+        if block is Block.CLOSED:
+            prompt = prompt.rstrip().removesuffix(markers.end + self.next_message)
+            if prompt.rstrip().endswith(markers.start):
+                prompt = prompt.rstrip().removesuffix(markers.start)
+        return prompt + (self.next_message if prompt.endswith(self.end) else "") + markers.start + self.empty[:1]
 
     def close(self, prompt: str) -> str:
         """End a prompt with an empty reasoning block, which is how templates turn reasoning off."""

@@ -74,14 +74,14 @@ class OutputGrammar:
     tool_format: str | None = None
 
     def build(self) -> Grammar | None:
-        may_reason = self.block in (Block.ABSENT, Block.OPEN)
+        may_reason = self.block not in (Block.CLOSED, Block.ANSWERING)
         if self.answer is not None and (may_reason or self._frames_answer):
             rules = self._constrained_answer(self.answer)
         elif self.budget is not None and may_reason:
             rules = self._free_answer(self.budget)
         else:
             return self.answer
-        return Grammar(GrammarKind.LARK, "\n".join(rules))
+        return Grammar(GrammarKind.LARK, "\n".join(rules), self.answer.prefix if self.answer else "")
 
     @property
     def _frames_answer(self) -> bool:
@@ -112,7 +112,7 @@ class OutputGrammar:
         else:
             yield f"thought[lazy]: /{ANYTHING}{escape(markers.end)}/"
             yield f"reasoning: thought {after}"
-        if self.block is Block.OPEN:
+        if self.block is not Block.ABSENT:
             yield "start: reasoning"
         else:
             lead = f"{self._spell(markers.next_message)}?" if markers.next_message in markers.token_ids else ""
@@ -141,7 +141,7 @@ class OutputGrammar:
         else:
             after_cut = f"{spaces} unopened"
         yield from self._budgeted(budget, after_end="rest", after_cut=after_cut)
-        if self.block is Block.OPEN:
+        if self.block is not Block.ABSENT:
             yield "start: reasoning"
         else:
             yield f"start: {spaces} ({_sequence(known)} {self._other_than() if merges else ''} reasoning | unopened)"

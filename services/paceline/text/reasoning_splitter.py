@@ -1,7 +1,7 @@
 """Splits streamed text into reasoning, content and framing, whatever its chunking."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from enum import Enum, auto
 from functools import lru_cache
 
@@ -32,11 +32,12 @@ class ReasoningSplitter:
 
     Args:
         block: The state at the end of the prompt. A model that repeats the prompt's start marker is tolerated.
+        hidden: The tags that are left out of the parts.
     """
 
-    def __init__(self, markers: ReasoningMarkers, block: Block) -> None:
+    def __init__(self, markers: ReasoningMarkers, block: Block, hidden: Collection[str] = ()) -> None:
         self._symbols = {tag: chr(_FIRST_SYMBOL + index) for index, tag in enumerate(markers.token_ids)}
-        self._tags = {ord(symbol): tag for tag, symbol in self._symbols.items()}
+        self._tags = {ord(symbol): "" if tag in hidden else tag for tag, symbol in self._symbols.items()}
         self._start, self._end = self._spell(markers.start), self._spell(markers.end)
         self._dropped = tuple(map(self._spell, markers.dropped))
         self._answer_start = self._spell(markers.answer_start)
@@ -60,6 +61,8 @@ class ReasoningSplitter:
         self._state: Callable[[], bool] = self._before
         if block is Block.ANSWERING:
             self._state = self._content
+        elif block is Block.WITHIN:
+            self._state, self._at_block_start = self._reasoning, False
         elif self._header_end and not self._opened:
             self._state = self._header
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+NO_TOKEN = -1
 _FIRST_PLACEHOLDER = 0xD800  # surrogates never occur in decoded text
 
 
@@ -40,8 +41,12 @@ class StopMatcher:
     def held(self) -> str:
         return self._held
 
-    def feed(self, text: str) -> str:
-        """Append text and return the part now known to precede any stop string. Sets ``stopped_by`` on a match."""
+    def feed(self, text: str, token: int = NO_TOKEN) -> str:
+        """Append text and return the part now known to precede any stop string. Sets ``stopped_by`` on a match.
+
+        Args:
+            token: The token that the text is from. It may be left out unless it is a marker of the reasoning.
+        """
         assert self.stopped_by is None, f"text after the stop string {self.stopped_by!r}"
         if not self._stops:
             return text
@@ -56,7 +61,7 @@ class StopMatcher:
         emitted = self._visible(text[self._num_released : end])
         self._held = text[end:]
         self._num_released = max(0, self._num_released - end)
-        return emitted + self.flush() if self._include_stop else emitted
+        return emitted + self._release() if self._include_stop else emitted
 
     def placeholder(self, name: str) -> str:
         """Return the text to feed for a special token that is skipped. It is never emitted."""
@@ -64,6 +69,13 @@ class StopMatcher:
 
     def flush(self) -> str:
         """Release the held text. If the output goes on, it can still complete a stop string that began there."""
+        return self._release()
+
+    def finish(self, text: str) -> str:
+        """Append the last text of the output, and return all that precedes any stop string."""
+        return self.feed(text) + self.flush()
+
+    def _release(self) -> str:
         text, self._num_released = self._held[self._num_released :], len(self._held)
         return self._visible(text)
 

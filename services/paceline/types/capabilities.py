@@ -19,7 +19,11 @@ INCLUDE_STOP = "include_stop_str_in_output"
 SKIP_SPECIAL_TOKENS = "skip_special_tokens"
 SPECIAL_STOPS = "stop.special_tokens"
 FORCED_IDS = "grammar.forced_token_ids"  # drafts are rolled back correctly over them
-DECLARED_OPTIONS = frozenset({FORCED_IDS, CACHE_SALT, INCLUDE_STOP, SKIP_SPECIAL_TOKENS, SPECIAL_STOPS})
+ANSWER_STOPS = "stop.answer_only"
+GRAMMAR_PREFIX = "grammar.prefix"
+DECLARED_OPTIONS = frozenset(
+    {FORCED_IDS, CACHE_SALT, INCLUDE_STOP, SKIP_SPECIAL_TOKENS, SPECIAL_STOPS, ANSWER_STOPS, GRAMMAR_PREFIX}
+)
 
 IMAGES = "images"  # this one depends on the model, so ``VerifierInfo.supports`` decides it
 
@@ -41,6 +45,10 @@ def required_options(
         options[SKIP_SPECIAL_TOKENS] = False
     if special_stops:
         options[SPECIAL_STOPS] = list(special_stops)
+    if params.answer_stops is not None:
+        options[ANSWER_STOPS] = list(params.answer_stops.stop)
+    if params.grammar is not None and params.grammar.prefix:
+        options[GRAMMAR_PREFIX] = Described("continuing a structured output")
     if cache_salt:
         options[CACHE_SALT] = Described("a salt")
     return options

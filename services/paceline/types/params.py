@@ -53,12 +53,25 @@ class Grammar:
 
     kind: GrammarKind
     source: str
+    prefix: str = ""  # the part of the constrained text that is already in the prompt
 
     def __post_init__(self) -> None:
         if not 0 < len(self.source) <= MAX_GRAMMAR_CHARS:
             expected = f"1 to {MAX_GRAMMAR_CHARS} characters"
             got = Described(f"{len(self.source)} characters")
             raise InvalidRequest(f"grammar.{self.kind.value}", expected=expected, got=got)
+
+
+@dataclass(frozen=True, slots=True)
+class AnswerStops:
+    """The stop strings that apply only to a chat's answer, and how to tell that from the reasoning."""
+
+    stop: tuple[str, ...]
+    reasoning_format: str  # a key of ``text.reasoning.MARKERS``
+    start: str  # the format's markers, which the prompt may select
+    end: str
+    token_ids: tuple[tuple[str, int], ...]  # of the tags that are tokens, sorted
+    block: str  # the name of the ``text.reasoning.Block`` at the end of the prompt
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +134,7 @@ class SamplingParams:
     relaxed_acceptance: float | None = None  # lossy: accept drafts with this share of the top probability
     skip_special_tokens: bool = True
     include_stop_str_in_output: bool = False  # also applies to the text of a stop token
+    answer_stops: AnswerStops | None = None  # some of ``stop``; the router derives it from the prompt
 
     def __post_init__(self) -> None:
         _require_real("temperature", self.temperature, 0, 100)

@@ -100,14 +100,16 @@ class TokenSequence(_message.Message):
     def __init__(self, ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Grammar(_message.Message):
-    __slots__ = ("json_schema", "regex", "lark")
+    __slots__ = ("json_schema", "regex", "lark", "prefix")
     JSON_SCHEMA_FIELD_NUMBER: _ClassVar[int]
     REGEX_FIELD_NUMBER: _ClassVar[int]
     LARK_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
     json_schema: str
     regex: str
     lark: str
-    def __init__(self, json_schema: _Optional[str] = ..., regex: _Optional[str] = ..., lark: _Optional[str] = ...) -> None: ...
+    prefix: str
+    def __init__(self, json_schema: _Optional[str] = ..., regex: _Optional[str] = ..., lark: _Optional[str] = ..., prefix: _Optional[str] = ...) -> None: ...
 
 class TokenLogprobs(_message.Message):
     __slots__ = ("logprob", "rank", "top_ids", "top_logprobs")
@@ -190,7 +192,7 @@ class Resync(_message.Message):
     def __init__(self, reason: _Optional[_Union[Resync.Reason, str]] = ..., known_len: _Optional[int] = ...) -> None: ...
 
 class SessionOpen(_message.Message):
-    __slots__ = ("session_id", "lease_epoch", "router_id", "tokens", "prompt_len", "sampling", "choice", "tenant", "request_id", "drafter", "numerics_class", "trace", "without_continuations", "tokenizer_fingerprint", "prediction", "defer_prefill", "more", "cache_salt", "prediction_variants", "rewritten_prompt", "has_fixed_k", "images", "history_owner")
+    __slots__ = ("session_id", "lease_epoch", "router_id", "tokens", "prompt_len", "sampling", "choice", "tenant", "request_id", "drafter", "numerics_class", "trace", "without_continuations", "tokenizer_fingerprint", "prediction", "defer_prefill", "more", "cache_salt", "prediction_variants", "rewritten_prompt", "has_fixed_k", "images", "history_owner", "answer_stops")
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -214,6 +216,7 @@ class SessionOpen(_message.Message):
     HAS_FIXED_K_FIELD_NUMBER: _ClassVar[int]
     IMAGES_FIELD_NUMBER: _ClassVar[int]
     HISTORY_OWNER_FIELD_NUMBER: _ClassVar[int]
+    ANSWER_STOPS_FIELD_NUMBER: _ClassVar[int]
     session_id: str
     lease_epoch: int
     router_id: str
@@ -237,7 +240,31 @@ class SessionOpen(_message.Message):
     has_fixed_k: bool
     images: _containers.RepeatedCompositeFieldContainer[ImageSpan]
     history_owner: str
-    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., router_id: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., prompt_len: _Optional[int] = ..., sampling: _Optional[_Union[SamplingOptions, _Mapping]] = ..., choice: _Optional[int] = ..., tenant: _Optional[str] = ..., request_id: _Optional[str] = ..., drafter: _Optional[str] = ..., numerics_class: _Optional[str] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., without_continuations: _Optional[bool] = ..., tokenizer_fingerprint: _Optional[str] = ..., prediction: _Optional[_Iterable[int]] = ..., defer_prefill: _Optional[bool] = ..., more: _Optional[_Iterable[_Union[SessionOpen, _Mapping]]] = ..., cache_salt: _Optional[str] = ..., prediction_variants: _Optional[_Iterable[int]] = ..., rewritten_prompt: _Optional[_Iterable[int]] = ..., has_fixed_k: _Optional[bool] = ..., images: _Optional[_Iterable[_Union[ImageSpan, _Mapping]]] = ..., history_owner: _Optional[str] = ...) -> None: ...
+    answer_stops: AnswerStops
+    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., router_id: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., prompt_len: _Optional[int] = ..., sampling: _Optional[_Union[SamplingOptions, _Mapping]] = ..., choice: _Optional[int] = ..., tenant: _Optional[str] = ..., request_id: _Optional[str] = ..., drafter: _Optional[str] = ..., numerics_class: _Optional[str] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., without_continuations: _Optional[bool] = ..., tokenizer_fingerprint: _Optional[str] = ..., prediction: _Optional[_Iterable[int]] = ..., defer_prefill: _Optional[bool] = ..., more: _Optional[_Iterable[_Union[SessionOpen, _Mapping]]] = ..., cache_salt: _Optional[str] = ..., prediction_variants: _Optional[_Iterable[int]] = ..., rewritten_prompt: _Optional[_Iterable[int]] = ..., has_fixed_k: _Optional[bool] = ..., images: _Optional[_Iterable[_Union[ImageSpan, _Mapping]]] = ..., history_owner: _Optional[str] = ..., answer_stops: _Optional[_Union[AnswerStops, _Mapping]] = ...) -> None: ...
+
+class AnswerStops(_message.Message):
+    __slots__ = ("stop", "reasoning_format", "start", "end", "token_ids", "block")
+    class TokenIdsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    STOP_FIELD_NUMBER: _ClassVar[int]
+    REASONING_FORMAT_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_IDS_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_FIELD_NUMBER: _ClassVar[int]
+    stop: _containers.RepeatedScalarFieldContainer[str]
+    reasoning_format: str
+    start: str
+    end: str
+    token_ids: _containers.ScalarMap[str, int]
+    block: str
+    def __init__(self, stop: _Optional[_Iterable[str]] = ..., reasoning_format: _Optional[str] = ..., start: _Optional[str] = ..., end: _Optional[str] = ..., token_ids: _Optional[_Mapping[str, int]] = ..., block: _Optional[str] = ...) -> None: ...
 
 class ImageSpan(_message.Message):
     __slots__ = ("digest", "start", "end")

@@ -62,7 +62,7 @@ def replay(client: Client, response: AuditedResponse) -> tuple[bool, str]:
     if obstacle := _obstacle(request):
         return False, obstacle
     try:
-        rerun = client.generate(**_request_arguments(request, answered=bool(recorded)))
+        rerun = client.generate(**_request_arguments(request, answered=bool(recorded)) | _ending(response))
     except (InvalidRequestError, NotFoundError) as error:
         outcome = f"recorded: {response.outcome} {response.end.get('message', '')}"
         return False, "\n".join([f"refused: {error}", outcome, *_class_advice(response, None)])
@@ -146,6 +146,15 @@ def _request_arguments(request: dict[str, Any], *, answered: bool) -> dict[str, 
     baggage = {REPLAY_OF: request["request_id"], REPLAY_CONTENT: request["content"]}
     routing = {"model": request["model"], "choice": request["choice"], "speculation": speculation, "baggage": baggage}
     return {**given, **options, **routing}
+
+
+def _ending(response: AuditedResponse) -> dict[str, Any]:
+    """End the rerun by its length. It is a plain completion, whose stop strings would also match in the reasoning."""
+    options, recorded = response.request["options"], response.tokens()
+    if not (options.get("stop") and response.request.get("answer_stops") and recorded):
+        return {}
+    length = recorded[-1].index + 1
+    return {"stop": (), "max_tokens": length, "min_tokens": min(options.get("min_tokens", 0), length)}
 
 
 def _depends_on_drafts(options: dict[str, Any]) -> bool:

@@ -173,7 +173,7 @@ def _speculation(message: generation.SpeculationOptions) -> SpeculationParams:
 def _unwrapped(grammar: Grammar | None) -> Grammar | None:
     if grammar is None or grammar.kind is not GrammarKind.JSON_SCHEMA:
         return grammar
-    return Grammar(grammar.kind, unwrap_schema_text(grammar.source))
+    return Grammar(grammar.kind, unwrap_schema_text(grammar.source), grammar.prefix)
 
 
 def _resume(message: generation.Resume, num_images: int) -> Resume:

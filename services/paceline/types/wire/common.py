@@ -30,6 +30,7 @@ from paceline.types.params import (
     MAX_PREDICTION_VARIANTS,
     MAX_REWRITTEN_TOKENS,
     PREDICTION_SEPARATOR,
+    AnswerStops,
     Grammar,
     GrammarKind,
     SamplingParams,
@@ -74,6 +75,7 @@ def select(source: object, names: Iterable[str]) -> dict[str, Any]:
 
 
 _MAX_VARIANT_TOKENS = (MAX_PREDICTION_VARIANTS - 1) * (1 + MAX_PREDICTION_TOKENS)
+_ANSWER_FIELDS = scalar_fields(common_pb2.AnswerStops)
 _OPEN_FIELDS = scalar_fields(common_pb2.SessionOpen, excluding="without_continuations")
 
 
@@ -103,13 +105,14 @@ def to_sampling(params: SamplingParams) -> common_pb2.SamplingOptions:
     )
 
 
-def from_sampling(message: common_pb2.SamplingOptions) -> SamplingParams:
+def from_sampling(message: common_pb2.SamplingOptions, answer_stops: AnswerStops | None = None) -> SamplingParams:
     """Convert sampling options. Unset fields keep the SamplingParams defaults."""
     given = {name: getattr(message, name) for name in SAMPLING_FIELDS if message.HasField(name)}
     mode = message.verification_mode
     return SamplingParams(
         **given,
         stop=tuple(message.stop),
+        answer_stops=answer_stops,
         stop_token_ids=tuple(message.stop_token_ids),
         logit_bias=sorted_biases(message.logit_bias),
         bad_words=tuple(tuple(word.ids) for word in message.bad_words),
@@ -126,12 +129,27 @@ def sorted_biases(biases: Mapping[int, float]) -> tuple[tuple[int, float], ...]:
 
 
 def to_grammar(grammar: Grammar | None) -> common_pb2.Grammar | None:
-    return None if grammar is None else common_pb2.Grammar(**{grammar.kind.value: grammar.source})
+    return (
+        None if grammar is None else common_pb2.Grammar(prefix=grammar.prefix, **{grammar.kind.value: grammar.source})
+    )
 
 
 def from_grammar(message: common_pb2.Grammar) -> Grammar | None:
     kind = message.WhichOneof("kind")
-    return None if kind is None else Grammar(GrammarKind(kind), getattr(message, kind))
+    return None if kind is None else Grammar(GrammarKind(kind), getattr(message, kind), message.prefix)
+
+
+def _to_answer_stops(stops: AnswerStops | None) -> common_pb2.AnswerStops | None:
+    if stops is None:
+        return None
+    return common_pb2.AnswerStops(**select(stops, _ANSWER_FIELDS), stop=stops.stop, token_ids=dict(stops.token_ids))
+
+
+def _from_answer_stops(message: common_pb2.AnswerStops) -> AnswerStops | None:
+    if not message.stop:
+        return None
+    token_ids = tuple(sorted(message.token_ids.items()))
+    return AnswerStops(**select(message, _ANSWER_FIELDS), stop=tuple(message.stop), token_ids=token_ids)
 
 
 def to_distributions(distributions: Sequence[SparseDistribution]) -> list[common_pb2.SparseDistribution]:
@@ -262,6 +280,7 @@ def to_open(opening: SessionOpen) -> common_pb2.SessionOpen:
         rewritten_prompt=opening.rewritten_prompt,
         images=[common_pb2.ImageSpan(**image._asdict()) for image in opening.images],
         sampling=to_sampling(opening.sampling),
+        answer_stops=_to_answer_stops(opening.sampling.answer_stops),
         trace=to_trace(opening.trace),
         without_continuations=not opening.continuations or bool(opening.history_owner),
     )
@@ -278,7 +297,7 @@ def from_open(message: common_pb2.SessionOpen) -> SessionOpen:
     return SessionOpen(
         **select(message, _OPEN_FIELDS),
         tokens=tuple(message.tokens),
-        sampling=from_sampling(message.sampling),
+        sampling=from_sampling(message.sampling, _from_answer_stops(message.answer_stops)),
         trace=from_trace(message.trace),
         continuations=not message.without_continuations or bool(message.history_owner),
         prediction=(*message.prediction, *message.prediction_variants),
