@@ -1,8 +1,10 @@
 """The options of a chat request, and the parts into which its output is parsed."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Literal
 
+from paceline.types.params import Grammar
 from paceline.types.static_frozen import static_frozen_dataclass
 
 ReasoningEffort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
@@ -17,6 +19,7 @@ class ToolOptions:
     parallel: bool = True  # the output may have several calls
     strict: frozenset[str] = frozenset()  # the tools whose arguments must match their schema
     first_index: int = 0  # position of the first tool in the client's list, for error messages
+    input_grammars: Mapping[str, Grammar] = field(default_factory=dict, hash=False)  # of strict custom tools, by name
 
 
 @dataclass(frozen=True, slots=True)

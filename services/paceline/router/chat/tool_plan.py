@@ -12,6 +12,8 @@ from paceline.text.chat_format import ChatFormat
 from paceline.text.tools.argument_grammar import Inexpressible
 from paceline.text.tools.formats import JSON
 from paceline.text.tools.grammar import MAX_CALLS, CallGrammar
+from paceline.text.tools.input_grammar import InputGrammar
+from paceline.text.tools.input_regex import BadGrammar
 from paceline.text.tools.schemas import ToolSchema
 from paceline.types.chat import ToolOptions
 from paceline.types.errors import Described, InvalidRequest, Unsupported
@@ -39,13 +41,15 @@ def plan_tools(functions: str, options: ToolOptions, chat_format: ChatFormat, gr
         grammar: The request's structured output, which applies if the output is not a tool call.
 
     Raises:
-        InvalidRequest: The strict schemas are too long for a grammar, or ``grammar`` is not a JSON schema.
+        InvalidRequest: The strict schemas are too long for a grammar, a custom tool's grammar cannot be enforced, or
+            ``grammar`` is not a JSON schema.
     """
     native = chat_format.tool_format
     schemas = {}
     for index, tool in enumerate(json.loads(functions), options.first_index):
         name, path = tool["function"]["name"], f"tools.{index}.function.parameters"
-        schemas[name] = ToolSchema(tool["function"]["parameters"], path, name in options.strict)
+        inputs = _input_grammar(options.input_grammars.get(name), f"tools.{index}.custom.format")
+        schemas[name] = ToolSchema(tool["function"]["parameters"], path, name in options.strict, input_grammar=inputs)
     if not schemas:
         return ToolPlan(native, native, grammar)
     max_calls = MAX_CALLS if options.parallel else 1
@@ -64,7 +68,9 @@ def plan_tools(functions: str, options: ToolOptions, chat_format: ChatFormat, gr
             hint = 'use a JSON schema, or set tool_choice to "none"'
             problem = f"tools cannot be combined with a {grammar.kind.value} grammar"
             raise Unsupported("tools", problem=problem, hint=hint)
-        return plan(JSON, JSON, constrain(JSON, partial(CallGrammar.calls_or_value, value=grammar)))
+        call_or_value = partial(CallGrammar.calls_or_value, value=grammar)
+        # With a prefix, the output has begun as a value, whose rest may resemble a call.
+        return ToolPlan(JSON, JSON, grammar) if grammar.prefix else plan(JSON, JSON, constrain(JSON, call_or_value))
     if native != JSON:  # the model knows this format, so only strict tools need a constraint
         relaxed = {name: tool.unconstrained_unless_strict() for name, tool in schemas.items()}
         with suppress(InvalidRequest):
@@ -72,6 +78,14 @@ def plan_tools(functions: str, options: ToolOptions, chat_format: ChatFormat, gr
                 native, native, constrain(native, CallGrammar.calls_or_text, relaxed) if options.strict else None
             )
     return plan(JSON, JSON, constrain(JSON, CallGrammar.calls_or_text))
+
+
+def _input_grammar(grammar: Grammar | None, field: str) -> InputGrammar | None:
+    try:
+        return None if grammar is None else InputGrammar(grammar)
+    except BadGrammar as error:
+        problem = f"the grammar cannot be enforced, because {error}"
+        raise InvalidRequest(field, problem=problem, hint="change it, or use the format text") from None
 
 
 def _fitting(schemas: _Schemas, build: Callable[[_Schemas], str]) -> Grammar:
@@ -84,5 +98,5 @@ def _fitting(schemas: _Schemas, build: Callable[[_Schemas], str]) -> Grammar:
             if len(source := build(schemas)) <= _MAX_SOURCE_CHARS:
                 return Grammar(GrammarKind.LARK, source)
     expected = f"strict schemas that fit in a grammar of {_MAX_SOURCE_CHARS} characters"
-    hint = "set strict to false for some tools"
+    hint = "set strict to false for some tools, or shorten the grammars of custom tools"
     raise InvalidRequest("tools", expected=expected, got=Described(f"{len(source)} characters"), hint=hint)

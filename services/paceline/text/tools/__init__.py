@@ -11,7 +11,8 @@ collects them in ``deltas``. Arguments come in two families:
   finds the end of a string, with ``tag_boundaries``.
 
 ``grammar`` constrains calls to the tools' schemas, using ``argument_grammar`` where arguments are not JSON. Both build
-on ``rules``. ``schemas`` relaxes schemas that need not be enforced and cannot be.
+on ``rules``. ``schemas`` relaxes schemas that need not be enforced and cannot be. ``input_grammar`` constrains a
+custom tool's input, with ``lark_syntax`` and ``input_regex``.
 
 ``prompts`` renders tools, calls and results into a chat.
 """

@@ -119,9 +119,10 @@ class ArgumentGrammar:
         return rules.recursive(self._identity(key, schema), build)
 
     def _identity(self, key: str, schema: Any) -> str:
-        """Tools share the rules of equal schemas, except those with references."""
+        """Tools share the rules of equal schemas, except those with references or a grammar."""
         text = to_json(schema)
-        return f"{self._tool.field if '$ref' in text else self._tool.strict} {key} {text}"
+        is_shared = "$ref" not in text and self._tool.input_grammar is None
+        return f"{self._tool.strict if is_shared else self._tool.field} {key} {text}"
 
     def _elements(self, branch: Branch, element: str, comma: str) -> str:
         self._require(_constraints(branch) <= _KEYWORDS["array"])
@@ -181,7 +182,8 @@ class ArgumentGrammar:
         rules = self._rules
         strings = [branch for branch in branches if branch["type"] == "string"]
         others = [branch for branch in branches if branch["type"] != "string"]
-        if not tags.item and not all(map(_constraints, strings)) and not any(map(_constraints, others)):
+        is_free = not all(map(_constraints, strings)) and not any(map(_constraints, others))
+        if is_free and not tags.item and self._tool.input_grammar is None:
             # Any text will do, and the parser gives it its type. A closing tag without a tag after it is part of it.
             stretch = rules.ending_with(self._string({"type": "string"}, delimiter), delimiter)
             return [rf"{stretch} ({GAP} /[^\s{escape(tags.opening[0])}]/ {stretch})*"]
@@ -207,6 +209,9 @@ class ArgumentGrammar:
 
     def _string(self, branch: Branch, delimiter: str) -> str:
         """Return a terminal for an unescaped string."""
+        if (grammar := self._tool.input_grammar) is not None:
+            text = grammar.terminal(self._rules, in_json=False)
+            return self._rules.terminal(f"{text} & {not_starting_with(through(delimiter))}")
         constraints = _constraints(branch)
         if "enum" in branch:
             self._require(constraints == {"enum"} and not any(delimiter in value for value in branch["enum"]))
@@ -226,6 +231,8 @@ class ArgumentGrammar:
 
     def _json(self, schema: Any) -> str:
         self._charge(1)
+        if self._tool.input_grammar is not None:
+            return self._tool.input_grammar.json_string(self._rules)
         return self._rules.rule(self._tool.of_value(schema).rule())
 
 

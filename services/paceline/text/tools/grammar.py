@@ -187,9 +187,13 @@ class CallGrammar:
         return f"{named} {rules.pattern(layout.around_arguments[1])}"
 
     def _arguments(self, layout: Layout, tool: ToolSchema) -> str:
-        if isinstance(layout.arguments, Json | CallObject):
+        if not isinstance(layout.arguments, Json | CallObject):
+            return ArgumentGrammar(self._rules, tool, layout.arguments).build()
+        if tool.input_grammar is None:
             return self._rules.rule(tool.rule())
-        return ArgumentGrammar(self._rules, tool, layout.arguments).build()
+        (key,) = tool.schema["properties"]
+        opening = literal(f"{{{literal(key)}:")
+        return self._rules.rule(f'{opening} " "? {tool.input_grammar.json_string(self._rules)} "}}"')
 
 
 def _before_name(layout: Layout) -> str:

@@ -27,6 +27,7 @@ class Rules:
         self._markers = _any_of(markers)
         self._names: dict[tuple[str, str], str] = {}
         self._lines: list[str] = []
+        self.size = 0  # of the source, in characters
         self.work = 0  # in characters handled, so that callers can bound it
 
     def source(self, start: str) -> str:
@@ -76,6 +77,7 @@ class Rules:
         if (prefix, key) not in self._names:
             name = self._names[prefix, key] = f"{prefix}{len(self._names)}"
             self._lines.append(f"{name}: {build() or literal('')}")
+            self.size += len(self._lines[-1])
         return self._names[prefix, key]
 
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from paceline.text.lark import FIXED_SPACING, dump_schema
+from paceline.text.tools.input_grammar import InputGrammar
 from paceline.text.tools.value_types import resolve
 from paceline.types.errors import InvalidRequest
 
@@ -37,6 +38,7 @@ class ToolSchema:
     field: str
     strict: bool
     is_value: bool = False  # it describes one value within the arguments
+    input_grammar: InputGrammar | None = None  # of a custom tool's only argument, a string
 
     def rule(self) -> str:
         """Return the body of a Lark rule for the JSON."""
