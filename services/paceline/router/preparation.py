@@ -37,7 +37,7 @@ from paceline.runtime.threads.offload import offload
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
-from paceline.types.capabilities import FORCED_IDS, IMAGES
+from paceline.types.capabilities import IMAGES
 from paceline.types.deadline import Deadline
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
 from paceline.types.images import SourceImage
@@ -214,15 +214,19 @@ class Preparation:
                 images = await self.images(request)
                 encoded = await self._encode(request, prompt, images.add_to(prompt.texts))
             spec, finish = resolve(
-                turn.request, encoded, model, codec, config=context.config, workers=context.workers, rng=context.rng
+                turn.request,
+                encoded,
+                model,
+                codec,
+                config=context.config,
+                workers=context.workers,
+                rng=context.rng,
+                turn=turn,
             )
             if request.resume is not None:
                 spec = replace(spec, images=images.in_resumed_prompt(request, request.resume))
             elif request.images:
                 spec = replace(spec, images=images.in_prompt(encoded.image_starts), omitted_images=images.omitted)
-            if codec is not None:
-                bare_end = not context.workers.all_support(model.model_id, FORCED_IDS)
-                spec = replace(spec, sampling=turn.read_prompt(spec, codec, model.eos_token_ids, bare_end=bare_end))
         except InvalidRequest as error:
             raise turn.name_field(error) from None
         if context.affinity is not None and len(context.workers.verifiers) > 1:

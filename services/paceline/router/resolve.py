@@ -15,7 +15,7 @@ from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits, require_text_fits, truncate
 from paceline.text.infill import infill_stop_tokens
 from paceline.text.output_processor import resume as replay_output
-from paceline.types.capabilities import required_options
+from paceline.types.capabilities import ANSWER_STOPS, FORCED_IDS, required_options
 from paceline.types.errors import Described, InvalidRequest, NotFound, Unavailable, Unsupported, quoted
 from paceline.types.messages import HEAD, Finish
 from paceline.types.params import SamplingParams
@@ -88,7 +88,7 @@ def texts_to_encode(turn: ChatTurn, codec: TextCodec | None) -> RequestTexts:
         forms,
         request.tools,
         request.template_kwargs,
-        turn.close_reasoning,
+        turn.reasoning_prefill,
         request.prediction,
         truncate_prediction=may_be_fallback,
         options=request.prompt_options,
@@ -140,6 +140,7 @@ def resolve(
     config: RouterConfig,
     workers: Workers,
     rng: random.Random,
+    turn: ChatTurn | None = None,
 ) -> tuple[SessionSpec, Finish | None]:
     """Run every check that needs no worker, raising InvalidRequest or Unsupported, and fill in the defaults.
 
@@ -187,7 +188,23 @@ def resolve(
         cache_salt=request.scope_salt,
         history_owner=request.history_owner,
     )
+    if turn is not None and codec is not None:
+        spec = replace(spec, sampling=_read_prompt(turn, spec, model, codec, workers))
+    if spec.sampling.grammar is not None and spec.sampling.grammar.prefix:
+        workers.resolve(model.model_id, required_options(spec.sampling))  # raises if all verifiers are too old
     return spec, _previous_finish(spec, model, codec)
+
+
+def _read_prompt(
+    turn: ChatTurn, spec: SessionSpec, model: VerifierInfo, codec: TextCodec, workers: Workers
+) -> SamplingParams:
+    """Return the options for a chat's reasoning, as far as the verifiers of a rolling upgrade can follow them."""
+    model_id = model.model_id
+    bare_end = not workers.all_support(model_id, FORCED_IDS)
+    answer_stops = bool(spec.sampling.stop) and (
+        workers.serves(model_id, [ANSWER_STOPS]) or not workers.serves(model_id, ())
+    )
+    return turn.read_prompt(spec, codec, model.eos_token_ids, bare_end=bare_end, answer_stops=answer_stops)
 
 
 def new_session_id(rng: random.Random) -> str:

@@ -12,7 +12,7 @@ from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
 from paceline.text.image_prompt import encode_with_images
 from paceline.text.infill import encode_infill
-from paceline.text.reasoning import ReasoningMarkers
+from paceline.text.prefill import ReasoningPrefill
 from paceline.text.rewriting import encode_rewritten
 from paceline.text.token_cache import TokenCache
 from paceline.text.tools.formats import FORMATS, JSON
@@ -42,7 +42,7 @@ class RequestTexts:
     words: tuple[str, ...] = ()  # bad words; each is encoded separately, without special tokens
     tools: Toolbox | None = None  # only with messages
     template_kwargs: str = ""  # a JSON object; only with messages
-    close_reasoning: ReasoningMarkers | None = None  # end the prompt with an empty reasoning block
+    reasoning_prefill: ReasoningPrefill | None = None  # follows the generation prompt
     prediction: str = ""
     truncate_prediction: bool = False  # if it is too long, instead of rejecting it
     options: PromptOptions = DEFAULT_PROMPT_OPTIONS
@@ -57,7 +57,8 @@ class RequestTexts:
         message_chars = sum(len(role) + 64 + sum(map(len, _texts_in(content))) for role, content in messages)
         tool_chars = len(self.tools.functions) if self.tools else 0
         texts = (self.prompt or "", self.options.suffix or "", self.template_kwargs, self.prediction, *self.words)
-        return message_chars + tool_chars + sum(map(len, texts))
+        reasoning_chars = len(self.reasoning_prefill.text) if self.reasoning_prefill else 0
+        return message_chars + tool_chars + reasoning_chars + sum(map(len, texts))
 
 
 def _texts_in(content: Content) -> Iterator[str]:
@@ -109,8 +110,8 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: To
         messages = [to_template_message(role, body) for role, body in texts.messages]
         ending = texts.options.chat_ending
         text = codec.render_chat(messages, texts.tools, json.loads(texts.template_kwargs or "{}"), ending)
-        if texts.close_reasoning is not None and ending is None:
-            text = texts.close_reasoning.close(text)
+        if texts.reasoning_prefill is not None and ending is None:
+            text = texts.reasoning_prefill.after(text)
         special = bool(texts.options.add_special_tokens)  # the template writes special tokens itself
         if texts.images or any(marker in text for marker in codec.image_markers):
             prompt, image_starts = _encode_image_chat(codec, text, texts, context_length, cache)

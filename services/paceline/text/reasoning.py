@@ -81,11 +81,6 @@ class ReasoningMarkers:
             return Block.CLOSED
         return Block.OPEN if prompt.endswith(self.start) else Block.ABSENT
 
-    def block_within(self, message: str) -> Block:
-        """Return the state after an assistant's text that the output continues. The text must not be blank."""
-        opened = message.rfind(self.start)
-        return Block.OPEN if opened >= 0 and self.end not in message[opened:] else Block.ANSWERING
-
     def open(self, prompt: str) -> str:
         """End a prompt at the start of a reasoning block, also if the template has turned reasoning off."""
         if self.block_after(prompt) is Block.ANSWERING:

@@ -20,6 +20,7 @@ from paceline.runtime.strict_json import parse_json
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
 from paceline.text.media import separate_media
+from paceline.text.prefill import ReasoningPrefill
 from paceline.text.reasoning import ReasoningMarkers
 from paceline.text.token_cache import TokenCache
 from paceline.types.errors import InvalidRequest, Unsupported, quoted
@@ -44,8 +45,9 @@ class Jobs:
         """Return the lengths of the parts of ``EncodedTexts``, and of each word. Their tokens are the payload."""
         messages = texts["messages"] and tuple((role, _content(content)) for role, content in texts["messages"])
         tools = texts["tools"] and Toolbox(**texts["tools"])
-        markers = texts["close_reasoning"] and ReasoningMarkers(**texts["close_reasoning"])
-        restored = {"messages": messages, "words": tuple(texts["words"]), "tools": tools, "close_reasoning": markers}
+        prefill = texts["reasoning_prefill"]
+        prefill = prefill and ReasoningPrefill(**{**prefill, "markers": ReasoningMarkers(**prefill["markers"])})
+        restored = {"messages": messages, "words": tuple(texts["words"]), "tools": tools, "reasoning_prefill": prefill}
         restored["images"] = tuple((marker, ImageTokens(*image)) for marker, image in texts["images"])
         request_texts = RequestTexts(**{**texts, **restored, "options": PromptOptions(**texts["options"])})
         encoded = encode(self._codecs[codec_id], request_texts, context_length, self._cache)

@@ -123,16 +123,13 @@ def test_flat_names_never_collide_and_fit_the_limit():
     ],
 )
 async def test_a_custom_tool_gets_its_text_or_the_arguments_as_written_but_never_a_part(said, expected):
-    grammar = {"type": "grammar", "syntax": "lark", "definition": 'start: "Begin"'}
-    script = Script(said)
-    async with scripted_cluster(script) as served:
-        (item,), warnings = await respond(served, tools=[{"type": "custom", "name": "edit", "format": grammar}])
+    async with scripted_cluster(Script(said)) as served:
+        (item,), warnings = await respond(served, tools=[{"type": "custom", "name": "edit"}])
         body = {"messages": ASK, "temperature": 0, "tools": [{"type": "custom", "custom": {"name": "edit"}}]}
         completion = ChatCompletion.model_validate((await served.http.post("/v1/chat/completions", json=body)).json())
     assert (item["type"], item["name"], item["status"], item["input"]) == ("custom_tool_call", "edit", *expected)
     assert completion.choices[0].message.tool_calls[0].custom.input == expected[1]
-    assert warnings == [("ignored_option", "tools.0.format")]
-    assert "must match this lark grammar" in script.prompts[0]
+    assert warnings == []
 
 
 def test_custom_calls_and_their_outputs_are_read_from_the_history():

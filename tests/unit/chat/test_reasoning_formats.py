@@ -91,9 +91,12 @@ async def test_a_call_counts_in_unclosed_reasoning_only_if_it_ends_the_turn():
             result = await chat(served, tools=[tool()], thinking_token_budget=budget)
             assert (result["reasoning"], result["content"], len(result["calls"])) == ("Use <tool_call> now.", "", 2)
         script.say = f"<think>{CALL} No."
-        for stop, reasoning in (([], f"{CALL} No."), ([" No"], CALL)):
-            result = await chat(served, tools=[tool()], stop=stop)
+        for ends, reasoning in (([], f"{CALL} No."), ([ord(".")], f"{CALL} No")):
+            result = await chat(served, tools=[tool()], stop_token_ids=ends)
             assert (result["reasoning"], result["calls"]) == (reasoning, [])
+        script.say = f"<think>{CALL}</think>No."
+        result = await chat(served, tools=[tool()], stop=["</think>"])
+        assert (result["reasoning"], result["calls"]) == (CALL, [])
 
 
 @pytest.mark.parametrize(

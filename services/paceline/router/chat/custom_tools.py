@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from paceline.router.request_warnings import Warnings
 from paceline.router.validation import parse_text
 from paceline.runtime.strict_json import parse_json
 from paceline.types.errors import InvalidRequest
+from paceline.types.params import Grammar, GrammarKind
 
 _ARGUMENT = "input"
 _PARAMETERS = {
@@ -19,26 +19,32 @@ _PARAMETERS = {
 }
 
 
-def as_function(custom: object, field: str, warnings: Warnings) -> dict[str, Any]:
-    """Return the function that stands for a custom tool. Its name and other fields are checked with all functions."""
+def as_function(custom: object, field: str) -> tuple[dict[str, Any], Grammar | None]:
+    """Return the function that stands for a custom tool, and the grammar of its input.
+
+    Its name and other fields are checked with all functions.
+    """
     if not isinstance(custom, dict) or "parameters" in custom:
         raise InvalidRequest(field, expected='{"name": …, "description": …, "format": …}', got=custom)
     function = {name: value for name, value in custom.items() if name != "format"}
-    if grammar := _describe_grammar(custom.get("format"), f"{field}.format"):
-        warnings.add("ignored_option", f"{field}.format", "The grammar is shown to the model, but not enforced.")
+    if grammar := _parse_format(custom.get("format"), f"{field}.format"):
         description = parse_text(custom.get("description") or "", f"{field}.description")
-        function["description"] = f"{description}\n{grammar}".lstrip()
-    return function | {"parameters": _PARAMETERS}
+        description += f"\nThe input must match this {grammar.kind.value} grammar:\n{grammar.source}"
+        function |= {"description": description.lstrip(), "strict": True}
+    return function | {"parameters": _PARAMETERS}, grammar
 
 
-def _describe_grammar(form: object, field: str) -> str:
+def _parse_format(form: object, field: str) -> Grammar | None:
     if form is None or form == {"type": "text"}:
-        return ""
+        return None
     grammar = form.get("grammar", form) if isinstance(form, dict) else None  # only chat completions nest it
     if not isinstance(grammar, Mapping) or grammar.get("syntax") not in ("lark", "regex"):
         raise InvalidRequest(field, expected="the type text, or a grammar with the syntax lark or regex", got=form)
     definition = parse_text(grammar.get("definition"), f"{field}.definition")
-    return f"The input must match this {grammar['syntax']} grammar:\n{definition}"
+    try:
+        return Grammar(GrammarKind(grammar["syntax"]), definition)
+    except InvalidRequest as error:
+        raise error.renamed(f"{field}.definition") from None
 
 
 def arguments_of(text: object, field: str) -> str:

@@ -9,18 +9,21 @@ from itertools import chain
 
 from paceline.router.chat.tool_plan import plan_tools
 from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.text.answer_stops import is_for_answer
 from paceline.text.chat import to_template_message
 from paceline.text.chat_format import ChatFormat
 from paceline.text.chat_output import ChatOutputParser, ChunkReader, OutputSpec
 from paceline.text.codec import TextCodec
 from paceline.text.efforts import nearest_effort
 from paceline.text.messages import message_text
+from paceline.text.prefill import Prefill, ReasoningPrefill
 from paceline.text.reasoning import Block, ReasoningMarkers, thinking_variables
 from paceline.text.reasoning_grammar import Budget, OutputGrammar
+from paceline.types.capabilities import GRAMMAR_PREFIX
 from paceline.types.chat import ChatOptions, Delta, ParsedText, ReasoningEffort, ReasoningFormat
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Finish
-from paceline.types.params import GrammarKind, SamplingParams
+from paceline.types.params import AnswerStops, GrammarKind, SamplingParams
 from paceline.types.requests import Chunk, Completed, MessageBody, Request, StreamEvent, Toolbox, ToolResult
 
 EFFORT_BUDGETS: Mapping[ReasoningEffort | None, int] = {"minimal": 512, "low": 2048, "medium": 8192}
@@ -35,7 +38,7 @@ MakeReader = Callable[[Sequence[int]], ChunkReader]  # takes the preceding token
 class ChatTurn:
     """The handling of one request's tools and reasoning.
 
-    Use ``request`` and ``close_reasoning`` to build the prompt, then call ``read_prompt``. Each choice gets a copy
+    Use ``request`` and ``reasoning_prefill`` to build the prompt, then call ``read_prompt``. Each choice gets a copy
     from ``for_choice`` to ``parse`` its events. The output of a request without ``ChatOptions`` is left alone.
 
     Raises:
@@ -47,7 +50,8 @@ class ChatTurn:
         markers = chat_format.reasoning if request.chat else None
         self._budget, budget_field = _thinking_budget(options, chat_format)
         template_kwargs = _template_kwargs(request, self._budget, markers, chat_format.efforts)
-        self.close_reasoning = markers if self._budget == 0 else None
+        self.reasoning_prefill = ReasoningPrefill(markers) if markers and self._budget == 0 else None
+        self._reasoning_parser = chat_format.reasoning_parser
         reasoning_format = options.reasoning_format or default_format
         if not _reasons_before_grammar(request, markers, reasoning_format):
             markers = None
@@ -61,10 +65,37 @@ class ChatTurn:
         )
         self.request = replace(request, template_kwargs=template_kwargs)
         self._grammar_field = request.grammar_field or _default_grammar_field(request) or budget_field
+        self._prefix_field = GRAMMAR_PREFIX
+        self._block: Block | None = None  # at the end of the prompt; None until that is known
+        if (continued := _continued(request)) is not None:
+            self._continue(Prefill.of(*continued, markers), markers, options)
         if request.tools is not None or _has_tool_history(request):
             self._plan_tools(request.tools.functions if request.tools else _NO_TOOLS, options, chat_format)
-        self._block = Block.CLOSED  # at the end of the prompt
         self._parser: ChatOutputParser | None = None
+
+    def _continue(self, prefill: Prefill, markers: ReasoningMarkers | None, options: ChatOptions) -> None:
+        """Begin the output within the last message."""
+        request = self.request
+        assert request.messages is not None
+        *earlier, _ = request.messages
+        if markers is not None and not prefill.answer:
+            ending = replace(request.prompt_options, chat_ending=None)
+            self.request = replace(request, messages=tuple(earlier or [("user", "")]), prompt_options=ending)
+            if prefill.block is not Block.ABSENT:
+                is_closed = self._budget == 0 or not prefill.is_reasoning
+                self.reasoning_prefill = ReasoningPrefill(markers, prefill.reasoning, is_closed)
+                if prefill.reasoning:
+                    self._block = Block.CLOSED if is_closed else Block.WITHIN
+            return
+        self._block = prefill.block
+        grammar = request.sampling.grammar
+        if grammar is not None and not options.tools.required:  # a required call follows the text
+            if prefill.is_reasoning:
+                problem = "a structured output cannot be continued within reasoning that follows it"
+                raise InvalidRequest(f"messages.{len(earlier)}", problem=problem, hint="end the reasoning")
+            self._prefix_field = f"messages.{len(earlier)}"
+            grammar = replace(grammar, prefix=prefill.grammar_prefix(grammar))
+            self.request = replace(request, sampling=replace(request.sampling, grammar=grammar))
 
     def _plan_tools(self, functions: str, options: ChatOptions, chat_format: ChatFormat) -> None:
         sampling = self.request.sampling
@@ -82,32 +113,53 @@ class ChatTurn:
         )
 
     def read_prompt(
-        self, session: SessionSpec, codec: TextCodec, eos: Sequence[int], *, bare_end: bool = False
+        self,
+        session: SessionSpec,
+        codec: TextCodec,
+        eos: Sequence[int],
+        *,
+        bare_end: bool = False,
+        answer_stops: bool = True,
     ) -> SamplingParams:
-        """Find whether the output begins with reasoning. Return the options, with room for that in the grammar."""
+        """Find whether the output begins with reasoning. Return the options, with room for that.
+
+        Args:
+            bare_end: See ``Budget.of``.
+            answer_stops: False for verifiers that are too old to tell the answer from the reasoning.
+        """
         sampling, markers = session.sampling, self._spec.reasoning
         if markers is None:
             return sampling
-        tail = "".join(map(codec.detokenizer(special=True).feed, session.prompt[-_PROMPT_TAIL_TOKENS:]))
-        markers = markers.variant_after(tail)
-        continued = _continued_text(self.request)
-        self._block = markers.block_within(continued) if continued.strip() else markers.block_after(tail)
+        resumed = self.reasoning_prefill.text if self.reasoning_prefill and markers.variants else ""
+        tokens = session.prompt[-_PROMPT_TAIL_TOKENS - len(resumed.encode()) :]
+        tail = "".join(map(codec.detokenizer(special=True).feed, tokens))
+        markers = markers.variant_after(tail.removesuffix(resumed))
+        block = self._block = self._block or markers.block_after(tail)
         budget = (
             Budget.of(self._budget, markers, codec, bare_end=bare_end)
             if self._budget and self._budget < sampling.max_tokens
             else None
         )
-        self._spec = replace(self._spec, reasoning=markers, budget=budget)
+        stops = self._answer_stops(markers, block, codec) if answer_stops and sampling.stop else None
+        self._spec = replace(self._spec, reasoning=markers, budget=budget, answer_stops=stops)
         tool_format = self._spec.tool_format if self._spec.tools else None
-        grammar = OutputGrammar(markers, self._block, sampling.grammar, budget, eos, tool_format).build()
-        return replace(sampling, grammar=grammar)
+        grammar = OutputGrammar(markers, block, sampling.grammar, budget, eos, tool_format).build()
+        return replace(sampling, grammar=grammar, answer_stops=stops)
+
+    def _answer_stops(self, markers: ReasoningMarkers, block: Block, codec: TextCodec) -> AnswerStops | None:
+        special = codec.detokenizer().special_tokens_in(self._spec.stop).values()
+        stops = tuple(stop for stop in self._spec.stop if is_for_answer(stop, markers, special, codec.defaults.stop))
+        if not stops:
+            return None
+        token_ids = tuple(sorted(markers.token_ids.items()))
+        return AnswerStops(stops, self._reasoning_parser, markers.start, markers.end, token_ids, block.name)
 
     async def for_choice(self, session: SessionSpec, make_reader: MakeReader, eos: Sequence[int]) -> ChatTurn:
         """Return a turn that is ready to parse the session's new output."""
         if self._spec.reasoning is None and not self._spec.tools:
             return self
         parser = ChatOutputParser(
-            self._spec, make_reader(session.prompt), block=self._block, session_id=session.session_id
+            self._spec, make_reader(session.prompt), block=self._block or Block.CLOSED, session_id=session.session_id
         )
         committed, stop_tokens = session.committed, () if self._spec.include_stop else session.sampling.ends(eos)
         for index in range(0, len(committed), _REPLAY_BATCH_TOKENS):  # the client already has these deltas
@@ -121,6 +173,8 @@ class ChatTurn:
 
     def name_field(self, error: InvalidRequest) -> InvalidRequest:
         """Report an error in the grammar under the client's field, since the router may have generated the grammar."""
+        if error.field == GRAMMAR_PREFIX:
+            return error.renamed(self._prefix_field)
         return error.renamed(self._grammar_field) if error.field.startswith("grammar.") else error
 
     def parse(self, event: StreamEvent) -> StreamEvent:
@@ -192,22 +246,27 @@ def _template_kwargs(
 def _reasons_before_grammar(request: Request, markers: ReasoningMarkers | None, form: ReasoningFormat) -> bool:
     """Return False if the client's grammar must apply from the first token.
 
-    It must if the client reads the raw text, or if the grammar describes the reasoning itself.
+    It must if the client reads the raw text and continues no reasoning, or if the grammar describes the reasoning.
     """
     grammar = request.sampling.grammar
     if grammar is None or markers is None:
         return True
-    return form != "raw" and (grammar.kind is GrammarKind.JSON_SCHEMA or markers.end not in grammar.source)
+    if form == "raw" and not ((continued := _continued(request)) and Prefill.of(*continued, markers).is_reasoning):
+        return False
+    return grammar.kind is GrammarKind.JSON_SCHEMA or markers.end not in grammar.source
 
 
 def _default_grammar_field(request: Request) -> str:
     return "" if request.sampling.grammar is None else f"grammar.{request.sampling.grammar.kind.value}"
 
 
-def _continued_text(request: Request) -> str:
+def _continued(request: Request) -> tuple[str, str] | None:
+    """Return the content and the reasoning of the message that the output continues, if there is one."""
     if not request.messages or request.prompt_options.chat_ending != "continued":
-        return ""
-    return message_text(to_template_message(*request.messages[-1]))
+        return None
+    role, content = request.messages[-1]
+    reasoning = content.reasoning if isinstance(content, MessageBody) else ""
+    return message_text(to_template_message(role, content)), reasoning
 
 
 def _has_tool_history(request: Request) -> bool:

@@ -1,7 +1,7 @@
 """Reduces the tools of a chat completion, and its ``tool_choice``, to functions."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from paceline.router.chat.custom_tools import as_function
@@ -11,9 +11,11 @@ from paceline.router.request_warnings import Warnings
 from paceline.router.validation import check_count
 from paceline.types.chat import ToolOptions
 from paceline.types.errors import InvalidRequest
+from paceline.types.params import Grammar
 from paceline.types.requests import Toolbox
 
 TOOL_TYPES = ("function", "custom")  # not a set, because the value looked up may be unhashable
+_MAX_GRAMMAR_CHARS = 32_768  # of all custom tools; the router has to compile them
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,15 +30,15 @@ def parse_chat_tools(given: object, choice: object, parallel: bool | None, warni
     if given is not None and not isinstance(given, list):
         raise InvalidRequest("tools", expected="a list of tools", got=given)
     tools = ToolList(warnings, set(TOOL_TYPES))
-    custom_names = set()
+    custom: dict[str, Grammar | None] = {}
     for index, tool in enumerate(given or ()):
         origin = f"tools.{index}"
         if not isinstance(tool, dict) or tool.get("type") in (None, "function"):
             tools.add(origin, tool)  # parse_tools checks it
         elif tool["type"] == "custom":
-            function = as_function(tool.get("custom"), f"{origin}.custom", warnings)
+            function, grammar = as_function(tool.get("custom"), f"{origin}.custom")
             tools.add(origin, {"type": "function", "function": function})
-            custom_names.add(str(function.get("name")))
+            custom[str(function.get("name"))] = grammar
         else:
             tools.omit(origin, tool)
     choice = _apply_choice(tools, choice)
@@ -44,7 +46,9 @@ def parse_chat_tools(given: object, choice: object, parallel: bool | None, warni
         toolbox, options = parse_tools(tools.tools, choice, parallel)
     except InvalidRequest as error:
         raise error.renamed(tools.client_field(error.field)) from None
-    return ChatTools(toolbox, options, frozenset(custom_names), tools.client_field)
+    grammars = {name: grammar for name, grammar in custom.items() if grammar and name in options.strict}
+    check_count("tools (characters of grammars)", sum(len(one.source) for one in grammars.values()), _MAX_GRAMMAR_CHARS)
+    return ChatTools(toolbox, replace(options, input_grammars=grammars), frozenset(custom), tools.client_field)
 
 
 def _apply_choice(tools: ToolList, choice: object) -> object:
