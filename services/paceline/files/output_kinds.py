@@ -180,6 +180,17 @@ def _are_drafter_weights(path: Path) -> bool:
 
 _is_recipe = _json_with("drafter", "block_size", "draft_vocab", "markov_rank")
 
+
+def _is_in_run(path: Path) -> bool:
+    return _is_recipe(path.with_name("recipe.json"))
+
+
+def _is_training_state(path: Path) -> bool:
+    """A newer format may have other fields. Resuming refuses it with a better explanation."""
+    has_fields = _begins(rb"PK.{0,400}step.{0,40}elapsed_s.{0,40}weights")
+    return has_fields(path) or (_begins(rb"PK.{0,400}format_version")(path) and _is_in_run(path))
+
+
 DRAFTER_CONFIG = FileKind("a drafter that Paceline wrote", _is_drafter_config)
 DRAFTER_WEIGHTS = FileKind("a drafter that Paceline wrote", _are_drafter_weights)
 DRAFTER = FolderKind({r"config\.json": DRAFTER_CONFIG, r"model\.safetensors": DRAFTER_WEIGHTS})
@@ -189,8 +200,8 @@ TRAINING_RUN = FolderKind(
     {
         r"recipe\.json": FileKind(_OF_A_RUN, _is_recipe),
         r"log\.jsonl": FileKind(_OF_A_RUN, _begins(rb'\{"step": \d+, "loss": [^,]+, "rate": [^,]+, "rows": ')),
-        r"state\.pt": FileKind(_OF_A_RUN, _begins(rb"PK.{0,400}step.{0,40}elapsed_s.{0,40}weights")),
-        TARGET_TABLES: FileKind(_OF_A_RUN, lambda path: _is_recipe(path.with_name("recipe.json")), private=True),
+        r"state\.pt": FileKind(_OF_A_RUN, _is_training_state),
+        TARGET_TABLES: FileKind(_OF_A_RUN, _is_in_run, private=True),
         "drafter": DRAFTER,
     }
 )

@@ -42,6 +42,7 @@ async def test_a_new_host_deletes_only_expired_files(tmp_path, stem, write):
     set_age(tmp_path / f"{stem}.logging.sqlite-wal", 1)
     set_age(tmp_path / f"{stem}.corrupt-1.sqlite", 90)
     set_age(tmp_path / "unrelated.sqlite", 90)
+    set_age(tmp_path / f"{stem}.backup.sqlite", 90)
     before = set(os.listdir(tmp_path))
     await write(tmp_path, "new")
     deleted = before - set(os.listdir(tmp_path))
