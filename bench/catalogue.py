@@ -79,6 +79,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "distribution": Run("tests.acceptance.distribution", "Sampled tokens follow the target's distribution"),
         "deterministic": Run("tests.acceptance.deterministic", "Batching and chunking change no token"),
         "portable": Run("tests.acceptance.portable", "Portable kernel variants generate the same tokens"),
+        "pod_limits": Run("tests.acceptance.pod_limits", "The largest prompts and images fit a router's memory limit"),
         "chaos": Run("tests.acceptance.chaos", "No response is lost while processes are killed"),
         "soak": Run("tests.acceptance.soak", "100,000 responses under faults and an upgrade, without loss or leaks"),
         "cache_faults": Run("tests.acceptance.cache_faults", "A failing Redis costs only time"),
