@@ -54,6 +54,17 @@ def test_continued_reasoning_is_one_block(begun):
     assert messages[1:-1] == (("assistant", MessageBody("Four.", reasoning="Add them.")),)
 
 
+async def test_a_response_cut_in_its_reasoning_is_one_turn_with_its_continuation():
+    script = Script(THOUGHT + "Noon.")
+    async with scripted_cluster(script) as served:
+        whole = await respond(served)
+        cut = await respond(served, max_output_tokens=6)
+        assert [item["type"] for item in cut["output"]] == ["reasoning"]
+        rest = await respond(served, input=[], previous_response_id=cut["id"], continue_final_message=True)
+        expected, _ = await prompt_of(served, script, input=[AGAIN], previous_response_id=whole["id"])
+        assert (await prompt_of(served, script, input=[AGAIN], previous_response_id=rest["id"]))[0] == expected
+
+
 async def test_items_that_the_previous_response_has_are_read_once():
     script = Script(THOUGHT + "One moment.\n" + CALL)
     async with scripted_cluster(script) as served:
