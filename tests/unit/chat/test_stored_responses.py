@@ -82,7 +82,7 @@ async def test_a_response_can_be_read_until_it_is_deleted_and_only_by_its_tenant
 @pytest.mark.parametrize(
     ("settings", "fields", "cause"),
     [
-        ({}, {"store": False}, "never stored"),
+        ({}, {"store": False}, "it has expired"),
         ({"response_store": {"memory_bytes": 0}}, {}, "stores none"),
         ({"tenant_content": {"default": "hashes"}}, {"store": True}, "stores none"),
         ({"response_store": {"memory_bytes": 1000}}, {"stream": True}, "router.response_store.shared"),
