@@ -53,6 +53,7 @@ class ReasoningSplitter:
         self._reasoning_initials = frozenset(marker[:1] for marker in self._reasoning_ends)
         self._content_initials = frozenset(marker[:1] for marker in self._content_markers)
         self._opened = block is Block.OPEN
+        self._closed = block is Block.CLOSED  # the model may still write the newlines that follow a block
         self._held = ""
         self._parts: list[Part] = []
         self._finished = False
@@ -109,6 +110,8 @@ class ReasoningSplitter:
                 if not self._finished:
                     return False
                 self._take(Kind.FRAMING, len(self._held) if self.in_marker else 0)
+        if self._closed:
+            self._skip_newlines()
         return self._enter(self._reasoning if self._opened else self._content)
 
     def _reasoning(self) -> bool:

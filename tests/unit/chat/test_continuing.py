@@ -4,6 +4,7 @@ import json
 from functools import partial
 
 import pytest
+from paceline.text.pool import INLINE_CHARACTERS
 from paceline.text.prefill import ReasoningPrefill
 from paceline.text.reasoning import MARKERS
 
@@ -80,6 +81,13 @@ async def test_open_reasoning_resumes_in_one_block(template):
         for content, reasoning in (("", "Add them.\n\nCheck."), ("<think>\nAdd them.\n\nCheck.\n</think>", "")):
             answer = await chat(served, messages=begun(content), **CONTINUE)
             assert (answer["reasoning"], answer["content"]) == (reasoning, "Four.")
+
+
+async def test_long_reasoning_resumes_when_a_subprocess_tokenises_it():
+    reasoning = "Hm. " * INLINE_CHARACTERS
+    async with scripted_cluster(Script()) as served:
+        prompt = await prompt_of(served, messages=begun("", reasoning=reasoning), **CONTINUE)
+    assert prompt.endswith("assistant\n<think>\n" + reasoning)
 
 
 async def test_reasoning_resumes_in_messages_and_responses():

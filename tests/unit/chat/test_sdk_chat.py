@@ -105,6 +105,7 @@ async def test_resuming_after_any_token_continues_the_same_deltas(tokenizer):
     name, _, has_budget = tokenizer.partition(", ")
     files, answer = TOKENIZERS[name], "Ok" if has_budget else "Ok\n" + CALL
     options = {"thinking_token_budget": 1} if has_budget else {"tools": [tool(strict=True)]}
+    options["stop"] = ["H"]  # it occurs only in the reasoning
     built = build_chat_request(ASK, None, {**options, "speculation": PLAIN, "temperature": 0})
     request = generation_pb2.GenerateRequest.FromString(built.SerializeToString())
 

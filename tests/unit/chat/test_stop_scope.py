@@ -47,6 +47,13 @@ async def test_a_blank_line_ends_only_the_answer(kind):
         assert (await chat(served, stop=BLANK_LINE, reasoning_format="raw"))["content"].endswith("\n\nFour.")
 
 
+async def test_the_newlines_after_a_block_that_the_prompt_closed_are_not_the_answer():
+    files = tokenizer_files(OPENING_TEMPLATE.replace(r"<think>\n", "<think></think>"))
+    async with scripted_cluster(Script("<think></think>\nFour.\nFive."), files) as served:
+        assert (await chat(served, stop=["\n"]))["content"] == "Four."
+        assert (await chat(served, guided_regex="\nFour"))["content"] == "\nFour"
+
+
 async def test_every_chat_api_agrees_and_a_text_completion_stops_anywhere():
     async with scripted_cluster(Script(SUM)) as served:
         message = await create(served, messages=ASK, stop_sequences=BLANK_LINE)

@@ -65,6 +65,7 @@ class ChatTurn:
         )
         self.request = replace(request, template_kwargs=template_kwargs)
         self._grammar_field = request.grammar_field or _default_grammar_field(request) or budget_field
+        self._has_own_grammar = request.sampling.grammar is not None
         self._prefix_field = GRAMMAR_PREFIX
         self._block: Block | None = None  # at the end of the prompt; None until that is known
         if (continued := _continued(request)) is not None:
@@ -134,7 +135,10 @@ class ChatTurn:
         tokens = session.prompt[-_PROMPT_TAIL_TOKENS - len(resumed.encode()) :]
         tail = "".join(map(codec.detokenizer(special=True).feed, tokens))
         markers = markers.variant_after(tail.removesuffix(resumed))
-        block = self._block = self._block or markers.block_after(tail)
+        block = self._block or markers.block_after(tail)
+        if block is Block.CLOSED and self._has_own_grammar and not markers.answer_start:
+            block = Block.ANSWERING  # a leading newline is the grammar's
+        self._block = block
         budget = (
             Budget.of(self._budget, markers, codec, bare_end=bare_end)
             if self._budget and self._budget < sampling.max_tokens
