@@ -158,7 +158,7 @@ async def test_http_routes_are_served():
         (model,) = await client.models()
         for route in sorted({route for release in RELEASES.values() for route in release["routes"]}):
             method, path = route.replace("{model:path}", model.id).split(" ", 1)
-            if path.startswith("/metrics"):
-                continue  # this cluster collects no metrics; tests/e2e/test_metrics.py scrapes one that does
+            if path.startswith(("/metrics", "/internal/neighbours")):
+                continue  # only a replica has these; tests/e2e reads them from one
             response = await http.request(method, path, json={} if method == "POST" else None)
             assert response.status_code not in {404, 405, 500}, route

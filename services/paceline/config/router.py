@@ -161,7 +161,8 @@ class RouterConfig(ServiceConfig):
     """Upper limit and default for a request's max_tokens. A higher value is lowered to it. Null means the remaining
     context length."""
     max_images: int = Field(16, ge=1, le=256)
-    """Maximum images per prompt. Beyond it, or beyond three quarters of the context, the oldest become notes."""
+    """Maximum images per prompt. Beyond it, or beyond three quarters of the free context, those that the model has
+    already seen become notes. A request with more new images is refused."""
     default_draft_tokens: int = Field(11, ge=0, le=64)
     """Maximum draft tokens per round (K) if the request sets none. The actual number adapts to measured speed."""
     max_lookup_tokens: int = Field(63, ge=0, le=64)
