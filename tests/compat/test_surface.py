@@ -159,6 +159,6 @@ async def test_http_routes_are_served():
         for route in sorted({route for release in RELEASES.values() for route in release["routes"]}):
             method, path = route.replace("{model:path}", model.id).split(" ", 1)
             if path.startswith(("/metrics", "/internal/neighbours")):
-                continue  # only a replica has these; tests/e2e reads them from one
+                continue  # only a replica has these; tests/unit/router/test_route_inventory.py calls them
             response = await http.request(method, path, json={} if method == "POST" else None)
             assert response.status_code not in {404, 405, 500}, route

@@ -74,9 +74,10 @@ async def test_log_and_traces_keep_no_more_than_the_tenants_policy_allows(tmp_pa
     allowed = {"hashes": "", "ids": "QUOTED", "text": "QUOTED PROMPT"}
     log = b"".join(line for path in list_log_files(tmp_path).values() for line in read_log_lines(path)).decode()
     traces = "".join(str(received.span) for received in env.collector.spans)
-    for output in (log, traces):
-        assert [word for word in allowed["text"].split() if word in output] == allowed[content].split()
-    assert {'"ids":' in log, '"prompt":' in log, "STOP" in log, "token.ids" in traces} == {content != "hashes"}
+    for output, policy in ((log, content), (traces, "text" if content == "text" else "hashes")):
+        assert [word for word in allowed["text"].split() if word in output] == allowed[policy].split()
+    assert {'"ids":' in log, '"prompt":' in log, "STOP" in log} == {content != "hashes"}
+    assert ("token.ids" in traces) == (content == "text")
     assert ("its requests cannot be replayed" if content == "hashes" else "identical: 8 tokens") in replayed.output
 
 
