@@ -14,6 +14,7 @@ import tempfile
 import threading
 import time
 import uuid
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -26,7 +27,7 @@ import transformers
 import yaml
 from paceline.engine.loader import resolver
 from paceline.router.http.body import MAX_BODY_BYTES
-from paceline.types.images import MAX_FILE_BYTES
+from paceline.types.images import MAX_FILE_BYTES, MAX_WEBP_PIXELS
 from PIL import Image
 
 from bench.lib import stats
@@ -43,6 +44,8 @@ CONTEXT_LENGTHS = (131_072, 1_000_000)
 CASES = ("prompts", "images", "frozen")
 TENANTS = ("heavy", "light")
 AT_ONCE = 4
+NUM_FLOODING = 48  # largest files, which fill every buffer
+FLOOD_INTERVAL_S = 0.25  # each body is then read in time, and the files pile up
 MAX_REFUSAL_CPU_S = 2.0
 NUM_QUEUED_IMAGES = 64
 MAX_IMAGES_AHEAD = 2
@@ -119,23 +122,29 @@ def _peak_bytes(processes: Sequence[psutil.Process], replica: psutil.Process, do
     return peak
 
 
-async def _send_at_once(router: Router, name: str, calls: Sequence[Call], status: int) -> tuple[bool, float]:
+async def _send_at_once(
+    router: Router, name: str, calls: Sequence[Call], *expected: int, interval_s: float = 0
+) -> tuple[bool, float]:
     """Two tenants send, so that every tokenising process works. Returns the verdict, and CPU seconds for each call."""
     done, before_s = threading.Event(), router.cpu_s()
     with ThreadPoolExecutor(1) as sampler:
         peak = sampler.submit(_peak_bytes, router.processes(), router.cluster.router_replica(), done)
         try:
             async with _client(router) as http:
-                posts = (_post(http, TENANTS[index % 2], call) for index, call in enumerate(calls))
+                posts = []
+                for index, call in enumerate(calls):
+                    posts.append(asyncio.create_task(_post(http, TENANTS[index % 2], call)))
+                    await asyncio.sleep(interval_s)
                 responses = await asyncio.gather(*posts)
         finally:
             done.set()
     cpu_s, statuses = (router.cpu_s() - before_s) / len(calls), [response.status_code for response in responses]
-    print(f"{name}: statuses {statuses}, {cpu_s:.2f} CPU seconds each, peak {peak.result() >> 20} MiB")
+    print(f"{name}: statuses {dict(Counter(statuses))}, {cpu_s:.2f} CPU seconds each, peak {peak.result() >> 20} MiB")
     if errors := [response.text for response in responses if response.is_error]:
         print(f"  {errors[0][:150]}")
     fits = peak.result() <= router.limit_bytes and not (router.group and router.group.num_killed())
-    return stats.bars({f"{name}, status {status} within the memory limit": set(statuses) == {status} and fits}), cpu_s
+    label = f"{name}, status {' and '.join(map(str, expected))} within the memory limit"
+    return stats.bars({label: set(statuses) == set(expected) and fits}), cpu_s
 
 
 def _text(words: Sequence[str]) -> str:
@@ -199,16 +208,28 @@ def _largest_files() -> Iterator[tuple[str, bytes]]:
     image = sign("HARBOR", "black", (8000, 8000))
     yield "progressive CMYK JPEG", file_of(image.convert("CMYK"), "JPEG", progressive=True)
     image.putalpha(image.convert("L"))
+    largest_webp = image.crop((0, 0, image.width, MAX_WEBP_PIXELS // image.width))
+    yield "transparent WebP", file_of(largest_webp, "WEBP", lossless=True, quality=0, method=0)
     yield "transparent PNG", file_of(image, compress_level=1)
-    yield "transparent WebP", file_of(image, "WEBP", lossless=True, quality=0, method=0)
+
+
+def _uncached_call(part: Any) -> Call:
+    return _chat(part, "What is written here?", cache_salt=uuid.uuid4().hex)  # the salt defeats every cache
 
 
 async def _images(router: Router) -> bool:
     met = True
     for name, file in _largest_files():
         part = image_part(file.ljust(MAX_FILE_BYTES - 3, b"\0"))
-        calls = [_chat(part, "What is written here?", cache_salt=uuid.uuid4().hex) for _ in range(AT_ONCE)]
-        met &= (await _send_at_once(router, f"{name} of 64 million pixels and 20 MiB", calls, 200))[0]
+        calls = [_uncached_call(part) for _ in range(AT_ONCE)]
+        met &= (await _send_at_once(router, f"the largest {name}", calls, 200))[0]
+    prompts = [next(call for kind, call, _ in _long_calls(variant) if kind == "CJK") for variant in range(AT_ONCE)]
+    calls = [_uncached_call(part) for _ in range(AT_ONCE)]
+    met &= (await _send_at_once(router, "those with overlong prompts", [*calls, *prompts], 200, 400))[0]
+    for interval_s in (0, FLOOD_INTERVAL_S):
+        name = f"{NUM_FLOODING} of those images, {interval_s} s apart"
+        calls = [_uncached_call(part) for _ in range(NUM_FLOODING)]
+        met &= (await _send_at_once(router, name, calls, 200, 429, interval_s=interval_s))[0]
     return met
 
 

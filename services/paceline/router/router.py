@@ -62,7 +62,9 @@ from paceline.types.workers import Side
 CONNECT_TIMEOUT_S = 10.0
 SETTLE_S = 1.0  # how long connect() waits for the other workers once a verifier is up
 MAX_REPORTED_TENANTS = 16
-MAX_IMAGE_BYTES = 512 << 20  # of all requests' files, which are kept for a failover
+# With the bodies that are being read and the largest decoded image, these must fit the chart's limit of 2 GiB.
+MAX_IMAGE_BYTES = 320 << 20  # of all requests' files, which are kept for a failover
+RESERVED_IMAGE_BYTES = 32 << 20  # in addition, for other tenants
 _SHUTTING_DOWN = "this router is shutting down; retry or resume the request on another"
 
 
@@ -181,7 +183,7 @@ class Router:
             self._monitors,
             self._spans,
             on_request,
-            Shares(MAX_IMAGE_BYTES),
+            Shares(MAX_IMAGE_BYTES, RESERVED_IMAGE_BYTES),
         )
         self._generations: dict[Meter, Generation] = {}  # until the meter is closed
         self._request_ended = asyncio.Event()

@@ -27,7 +27,7 @@ PROCESSES_PER_TENANT = 2
 MAX_JOBS = 256  # queued or running
 JOB_TIMEOUT_S = 30.0
 MAX_CODECS = 8  # per process; a process that has loaded more is replaced
-SMALL_IMAGE_PIXELS = 2048 * 2048  # larger images share MAX_FILE_PIXELS, since decoders take up to 16 bytes for each
+SMALL_IMAGE_PIXELS = 2048 * 2048  # larger images share MAX_FILE_PIXELS, since decoders take about 8 bytes for each
 INLINE_CHARACTERS = 4096  # 1 to 5 ms of encoding, which is less than a round
 INLINE_CACHE_SIZE = 16  # cached results of inline encoding
 

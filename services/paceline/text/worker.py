@@ -78,12 +78,12 @@ class Jobs:
     ) -> tuple[int, int, str, tuple[int, int]] | int:
         """Return the width, height and digest of the pixels in the response's payload, and the file's own size.
 
-        If the file has more than ``room_pixels``, return only their number.
+        If its ``budgeted_pixels`` exceed ``room_pixels``, return only those.
         """
         from paceline.text.images import decoding  # noqa: PLC0415  # most processes never need Pillow
 
         with decoding.open_image(self._connection.recv_bytes(), is_base64=is_base64) as image:
-            if (num_pixels := image.width * image.height) > room_pixels:
+            if (num_pixels := decoding.budgeted_pixels(image)) > room_pixels:
                 return num_pixels
             pixels, file_size = decoding.render(image, max_pixels)
         self.payload = pixels.rgb

@@ -21,6 +21,11 @@ def test_a_lone_tenant_gets_everything_and_a_later_one_its_share() -> None:
     assert [sum(shares.take(tenant) for _ in range(99)) for tenant in "abca"] == [12, 6, 4, 0]
 
 
+def test_later_tenants_share_only_the_reserve() -> None:
+    shares = Shares(12, reserve=3)
+    assert [sum(shares.take(tenant) for _ in range(99)) for tenant in "abca"] == [12, 3, 0, 0]
+
+
 @given(st.lists(st.tuples(st.sampled_from("abcdefgh"), st.integers(0, 12)), max_size=60))
 def test_the_total_is_bounded_and_released_in_full(claims: list[tuple[str, int]]) -> None:
     shares, held = Shares(12), Counter[str]()

@@ -179,6 +179,13 @@ def test_two_billion_pixels_are_refused_from_the_header(file):
         decoded(file)
 
 
+def test_a_webp_file_may_have_half_as_many_pixels():
+    file = bytearray(file_of(Image.new("RGB", (1, 1)), "WEBP", lossless=True))
+    file[21:25] = (7999 | 4000 << 14).to_bytes(4, "little")  # each side less one
+    with pytest.raises(InvalidRequest, match="at most 32 million pixels, got 8000 by 4001"):
+        decoded(bytes(file))
+
+
 def test_the_decoder_has_the_same_limit_and_too_many_bytes_are_refused():
     with pytest.raises(InvalidRequest, match="got 9000 by 9000"):
         decoded(huge_png(9000, 9000))

@@ -20,7 +20,8 @@ from paceline.types.errors import DeadlineExceeded, Described, InvalidRequest, O
 MAX_BODY_BYTES = MAX_MESSAGE_BYTES
 MAX_BODY_BYTES_WITH_MEDIA = 32 << 20  # clients send every image of a conversation again with each request
 BODY_TIMEOUT_S = 30.0
-MAX_BUFFERED_BYTES = 256 << 20  # over all bodies being read or parsed, divided by ``Shares``
+MAX_BUFFERED_BYTES = 128 << 20  # over all bodies being read or parsed, divided by ``Shares``
+RESERVED_BUFFER_BYTES = MAX_BODY_BYTES_WITH_MEDIA  # in addition, for other tenants
 SMALL_BODY_BYTES = 64 << 10  # bodies up to this size are always accepted
 INFLATE_BYTES = 256 << 10  # decompressed before yielding to the event loop
 MAX_JSON_VALUES = 2**16  # in addition to token ids; parsing a million empty lists takes half a second
@@ -37,7 +38,7 @@ class BodyReader:
 
     def __init__(self, text_pool: TextPool | None, *, max_buffered_bytes: int = MAX_BUFFERED_BYTES) -> None:
         self._text_pool = text_pool
-        self._memory = Shares(max_buffered_bytes)
+        self._memory = Shares(max_buffered_bytes, min(max_buffered_bytes, RESERVED_BUFFER_BYTES))
 
     @asynccontextmanager
     async def read[T](

@@ -22,11 +22,13 @@ class Shares:
     """Counts what each tenant holds of a resource that cannot be taken back.
 
     Any tenant may use what is free, so a lone one gets the whole capacity. Once that is used up, a tenant still gets an
-    equal share of it, as in the admission queue. The total never exceeds twice the capacity.
+    equal share of it, as in the admission queue. That comes from a ``reserve``, which by default is as large
+    as the capacity.
     """
 
-    def __init__(self, capacity: int) -> None:
+    def __init__(self, capacity: int, reserve: int | None = None) -> None:
         self._capacity = capacity
+        self._reserve = capacity if reserve is None else reserve
         self._held: Counter[str] = Counter()
         self._total = 0
 
@@ -34,7 +36,7 @@ class Shares:
         """Take ``amount`` if the tenant may, and return whether it did."""
         num_tenants = len(self._held) + (tenant not in self._held)
         within_share = self._held[tenant] + amount <= max(1, self._capacity // num_tenants)
-        if self._total + amount > self._capacity * (2 if within_share else 1):
+        if self._total + amount > self._capacity + (self._reserve if within_share else 0):
             return False
         self._add(tenant, amount)
         return True

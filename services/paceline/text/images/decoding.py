@@ -12,7 +12,7 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 from paceline.text.images.headers import from_base64, require_few_pixels
 from paceline.text.images.transparency import flatten
 from paceline.types.errors import InvalidRequest, reason_of
-from paceline.types.images import Pixels
+from paceline.types.images import MAX_FILE_PIXELS, MAX_WEBP_PIXELS, Pixels
 
 FORMATS = ("PNG", "JPEG", "WEBP", "GIF")  # recognised by their content, because clients often mislabel them
 _UPRIGHT_SWAPS_SIDES = frozenset({5, 6, 7, 8})  # EXIF orientations
@@ -32,7 +32,7 @@ def open_image(data: bytes, *, is_base64: bool) -> Iterator[Image.Image]:
             warnings.catch_warnings(action="ignore"),
             closing(Image.open(io.BytesIO(content), formats=FORMATS)) as image,
         ):
-            require_few_pixels(*image.size)
+            require_few_pixels(*image.size, _max_pixels(image))
             yield image
     except InvalidRequest:
         raise
@@ -40,6 +40,15 @@ def open_image(data: bytes, *, is_base64: bool) -> Iterator[Image.Image]:
         cause = "its format is not recognised" if isinstance(error, UnidentifiedImageError) else reason_of(error)
         # Some clients recognise Anthropic's "Could not process image", and then drop the image from their history.
         raise InvalidRequest("image", problem=f"Could not process image: {cause}", hint=_RESEND) from error
+
+
+def _max_pixels(image: Image.Image) -> int:
+    return MAX_WEBP_PIXELS if image.format == "WEBP" else MAX_FILE_PIXELS
+
+
+def budgeted_pixels(image: Image.Image) -> int:
+    """Return how much of ``MAX_FILE_PIXELS`` decoding it takes. The largest file of each format takes all."""
+    return image.width * image.height * MAX_FILE_PIXELS // _max_pixels(image)
 
 
 def render(image: Image.Image, max_pixels: int) -> tuple[Pixels, tuple[int, int]]:

@@ -31,9 +31,9 @@ def from_base64(data: bytes) -> bytes:
     return binascii.a2b_base64(data.translate(_FROM_URL_SAFE) + b"==")
 
 
-def require_few_pixels(width: int, height: int) -> None:
-    if width * height > MAX_FILE_PIXELS:
-        expected = f"an image of at most {MAX_FILE_PIXELS // 10**6} million pixels"
+def require_few_pixels(width: int, height: int, max_pixels: int = MAX_FILE_PIXELS) -> None:
+    if width * height > max_pixels:
+        expected = f"an image of at most {max_pixels // 10**6} million pixels"
     elif max(width, height) > MAX_SIDE_PIXELS:
         expected = f"an image of at most {MAX_SIDE_PIXELS} pixels on a side"
     else:
