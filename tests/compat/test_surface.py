@@ -158,6 +158,9 @@ async def test_http_routes_are_served():
         (model,) = await client.models()
         for route in sorted({route for release in RELEASES.values() for route in release["routes"]}):
             method, path = route.replace("{model:path}", model.id).split(" ", 1)
+            if "{id}" in path:
+                stored = await http.post("/v1/responses", json={"input": "Hi", "max_output_tokens": 1})
+                path = path.replace("{id}", stored.json()["id"])
             if path.startswith(("/metrics", "/internal/neighbours")):
                 continue  # only a replica has these; tests/unit/router/test_route_inventory.py calls them
             response = await http.request(method, path, json={} if method == "POST" else None)

@@ -69,7 +69,8 @@ def _grammar(options: Mapping[str, Any]) -> common_pb2.Grammar | None:
     prefix = "" if options.get("grammar_prefix") is None else checks.text("grammar_prefix", options["grammar_prefix"])
     if not given:
         if prefix:
-            raise checks.invalid("grammar_prefix", expected=f"it only with one of {', '.join(_GRAMMARS)}", got=prefix)
+            expected = f"one of {', '.join(_GRAMMARS)} beside it"
+            raise checks.invalid("grammar_prefix", expected=expected, got=Described("none of them"))
         return None
     (name,) = given
     source = _schema(options[name]) if name == "json_schema" else checks.text(name, options[name])

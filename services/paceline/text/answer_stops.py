@@ -46,7 +46,7 @@ class AnswerStopMatcher(StopMatcher):
     ) -> None:
         super().__init__([stop for stop in stops if stop not in answer.stop], skipped, include_stop=include_stop)
         if answer.reasoning_format not in MARKERS or answer.block not in Block.__members__:
-            got = f"{answer.reasoning_format}, {answer.block}"
+            got = [answer.reasoning_format, answer.block]
             raise InvalidRequest("answer_stops", expected="a known reasoning format and state", got=got)
         token_ids = dict(answer.token_ids)
         markers = replace(MARKERS[answer.reasoning_format], start=answer.start, end=answer.end, token_ids=token_ids)

@@ -8,6 +8,7 @@ import psutil
 import pytest
 from paceline.config.router import RouterConfig
 from paceline.router.router import Router
+from paceline.text.encoding import COUNTED_EXCESS
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, NotFound, Overloaded, Unavailable, Unsupported
 from paceline.types.messages import FinishReason, TokenSource
 from paceline.types.params import SpeculationMode, SpeculationParams
@@ -171,7 +172,7 @@ async def test_a_long_text_is_tokenised_in_the_pool_only_after_admission() -> No
             with pytest.raises(InvalidRequest, match=r"context length .* got a text of 200000 characters"):
                 await collect(router, replace(long, text="x" * 200_000))
         assert not psutil.Process().children()
-        with pytest.raises(InvalidRequest, match=rf"context length .* got {10 * CONTEXT}"):
+        with pytest.raises(InvalidRequest, match=rf"context length .* got more than {CONTEXT + COUNTED_EXCESS}"):
             await collect(router, long)
         assert psutil.Process().children()
         assert router.snapshot().under_way == 0

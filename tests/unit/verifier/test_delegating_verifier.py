@@ -205,7 +205,7 @@ async def test_the_service_closes_released_requests_and_fails_with_its_idle_engi
         await bounded(service.failed.wait())
 
 
-async def test_the_service_fails_if_a_step_never_ends():
+async def test_the_service_fails_if_a_step_never_ends(caplog):
     class Hanging(ScriptedRoundEngine):
         def step(self, wait):
             assert released.wait(PATIENCE_S)
@@ -219,7 +219,8 @@ async def test_the_service_fails_if_a_step_never_ends():
         await bounded(service.failed.wait())
         released.set()
     assert verifier.sessions == 0
-    assert "has finished no step" in runs[0].error
+    assert runs[0].error == "EngineFailed"
+    assert "has finished no step" in caplog.text
 
 
 def test_the_probe_fails_if_correct_drafts_are_not_accepted():

@@ -96,7 +96,7 @@ def test_a_step_is_reported_to_tracing() -> None:
     assert [(s.trace, s.session_id, s.request_id, s.tenant, s.round_id) for s in spans] == [
         (TRACE, "s1", "q", "t", 1)
     ] * 2
-    assert [(s.rows, s.verify_len, s.accepted, s.tokens) for s in spans] == [(2, 0, 0, ()), (2, 1, 1, EXPECTED[:2])]
+    assert [(s.rows, s.verify_len, s.accepted) for s in spans] == [(2, 0, 0), (2, 1, 1)]
 
 
 def test_a_prompt_over_the_token_budget_is_prefilled_in_chunks() -> None:

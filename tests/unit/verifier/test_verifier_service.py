@@ -52,7 +52,7 @@ async def test_sixteen_sessions_in_one_message_share_a_step_and_a_response() -> 
     (span,) = steps
     assert (span.step, span.model_id, span.error, len(span.parts)) == (step, "scripted", "", 16)
     assert span.start_ns <= span.end_ns
-    assert span.parts[3].tokens == plain(sources[3])[0][:3]
+    assert (span.parts[3].session_id, span.parts[3].accepted) == (sources[3].session_id, 2)
 
 
 async def test_a_step_describes_only_its_traced_rounds() -> None:
