@@ -164,10 +164,10 @@ class Session:
         """Whether the verifier has the model that began the response, and reads the prompt as it was written."""
         if self.model_digest and verifier.model_digest != self.model_digest:
             return False
-        if self.numerics_class and not self.model_digest:  # all that is known of a resumed output's weights
-            return verifier.numerics_class == self.numerics_class
+        if self.numerics_class:  # it has run before; without a digest, only the class identifies the weights
+            return bool(self.model_digest) or verifier.numerics_class == self.numerics_class
         has_same_codec = verifier.codec_fingerprint == self.model.codec_fingerprint
-        return bool(self.numerics_class) or has_same_codec or verifier.model_digest == self.model.model_digest
+        return has_same_codec or verifier.model_digest == self.model.model_digest
 
     @property
     def deadline(self) -> Deadline:
