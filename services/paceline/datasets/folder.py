@@ -21,7 +21,6 @@ from paceline.files.outputs import check_output
 from paceline.types.errors import Described, InvalidRequest, reason_of
 from paceline.types.format_version import check_format_version
 
-MARKER_FILE = CACHE_MARKER
 _SHARD_NAME = re.compile(r"shard-(\d{5,})\.bin")
 
 
@@ -67,7 +66,7 @@ def load_spec(main: Path) -> dict[str, Any]:
     """Return the writers' spec as manifest fields. Raises InvalidRequest if this is not a cache's main folder."""
     marker = _read_marker(main)
     if marker is None or "spec" not in marker:
-        raise InvalidRequest("cache", expected=f"a folder with {MARKER_FILE}", got=str(main))
+        raise InvalidRequest("cache", expected=f"a folder with {CACHE_MARKER}", got=str(main))
     return dict(marker["spec"])
 
 
@@ -81,10 +80,10 @@ def _read_or_create_marker(folder: Path, marker: dict[str, Any]) -> dict[str, An
     if (existing := _read_marker(folder)) is not None:
         return existing
     check_output("folder", folder, TARGET_CACHE)
-    staging = folder / f".{MARKER_FILE}.{uuid.uuid4().hex}"
+    staging = folder / f".{CACHE_MARKER}.{uuid.uuid4().hex}"
     staging.write_text(json.dumps({"version": VERSION, **marker}, indent=2, sort_keys=True) + "\n")
     with contextlib.suppress(FileExistsError):  # another writer won the race
-        os.link(staging, folder / MARKER_FILE)
+        os.link(staging, folder / CACHE_MARKER)
     staging.unlink()
     written = _read_marker(folder)
     assert written is not None, folder
@@ -93,14 +92,14 @@ def _read_or_create_marker(folder: Path, marker: dict[str, Any]) -> dict[str, An
 
 def _read_marker(folder: Path) -> dict[str, Any] | None:
     try:
-        marker = json.loads((folder / MARKER_FILE).read_bytes())
+        marker = json.loads((folder / CACHE_MARKER).read_bytes())
     except FileNotFoundError:
         return None
     except ValueError as error:
         problem = f"the file is not valid JSON: {reason_of(error)}"
         hint = "restore it, or capture the cache again"
-        raise InvalidRequest(str(folder / MARKER_FILE), problem=problem, hint=hint) from error
+        raise InvalidRequest(str(folder / CACHE_MARKER), problem=problem, hint=hint) from error
     if not isinstance(marker, dict):
         return {}
-    check_format_version(folder / MARKER_FILE, marker, VERSION, "version")
+    check_format_version(folder / CACHE_MARKER, marker, VERSION, "version")
     return marker

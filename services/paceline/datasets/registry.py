@@ -14,9 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from paceline.datasets.folder import MARKER_FILE, list_shard_ids, read_cache_id
+from paceline.datasets.folder import list_shard_ids, read_cache_id
 from paceline.datasets.layout import INDEX_FILE, INDEX_RECORD, MANIFEST_FILE, shard_name
 from paceline.datasets.manifest import Manifest
+from paceline.files.output_kinds import CACHE_MARKER
 from paceline.types.errors import InvalidRequest
 
 DATASET_REGISTRY_KEY = b"pld:folders"  # a single key, so that lookups need no scan
@@ -71,7 +72,7 @@ def describe_folder(folder: Path, name: str, *, host: str, until: float) -> Fold
     elif cache_id is not None:
         shards = tuple(map(shard_name, list_shard_ids(folder)))
     else:
-        expected = f"a folder of a target cache, with {MANIFEST_FILE} or {MARKER_FILE}"
+        expected = f"a folder of a target cache, with {MANIFEST_FILE} or {CACHE_MARKER}"
         raise InvalidRequest("folder", expected=expected, got=str(folder))
     local = [path for path in (folder / shard for shard in shards) if path.is_file() and not path.is_symlink()]
     names = tuple(path.name for path in local)

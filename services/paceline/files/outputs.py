@@ -22,9 +22,8 @@ _DESCRIPTOR = re.compile(r"/dev/(stdout|stderr)|/(?:dev|proc/self)/fd/(\d{1,9})"
 _SIGNATURE = re.compile(rb"# Written by Paceline, which replaces it unless it is edited: ([^\r\n]+)\r?\n")
 _MAX_SIGNATURE_BYTES = 256
 
-Recogniser = Callable[
-    [Path], bool
-]  # may raise OSError, ValueError, LookupError or TypeError instead of returning False
+# It may raise OSError, ValueError, LookupError or TypeError instead of returning False.
+Recogniser = Callable[[Path], bool]
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,5 +27,5 @@ def tenant_of(scope: str) -> str:
 
 
 def narrow_scope(*identities: str) -> str:
-    """Return one digest for everything that separates a caller from the rest of its tenant. Empty if nothing does."""
+    """Hash identities, such as an API key and an end user, into one salt. It is empty if all of them are."""
     return hashlib.sha256(json.dumps(identities).encode()).hexdigest() if any(identities) else ""

@@ -88,7 +88,7 @@ class ImageStore:
             return tokens
 
     def _evict_for(self, newest: bytes) -> list[bytes]:
-        """Return to the budget. If evicting every idle image would not make room for the newest, only it goes."""
+        """Evict idle images until the store fits its budget. If that cannot suffice, evict only ``newest``."""
         excess = self._num_bytes - self._budget_bytes
         if excess <= 0:
             return []

@@ -8,11 +8,11 @@ from paceline.types.requests import Content, MessageBody
 
 
 class CurrentTurn(NamedTuple):
-    """The messages since the last answer, by their indices. Those between the two calls are steps of a tool loop."""
+    """The messages since the assistant's last answer. The fields are indices into the conversation."""
 
     start: int
-    first_call: int  # both are 0 if it has no calls
-    last_call: int
+    first_call: int  # its first message with tool calls, or 0 if it has none
+    last_call: int  # likewise its last; the model has already seen the messages before it
 
     @classmethod
     def of(cls, messages: Sequence[tuple[str, Content]]) -> CurrentTurn:

@@ -163,8 +163,7 @@ class ImageUploads:
 
     def _is_stalled(self, verifier: KnownVerifier) -> bool:
         now = self._clock()
-        is_silent = now >= verifier.last_seen_at + self._heartbeat_timeout_s
-        return is_silent or now < self._lane(verifier.address).avoid_until
+        return verifier.is_silent(now, self._heartbeat_timeout_s) or now < self._lane(verifier.address).avoid_until
 
     def _lane(self, address: str) -> _Lane:
         if address not in self._lanes:

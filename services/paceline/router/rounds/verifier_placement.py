@@ -120,7 +120,7 @@ class VerifierPlacement:
         )
 
     def _is_suspect(self, verifier: KnownVerifier, now: float) -> bool:
-        return now >= verifier.last_seen_at + self._state.policy.heartbeat_timeout_s
+        return verifier.is_silent(now, self._state.policy.heartbeat_timeout_s)
 
     def _evacuate(self, verifier: KnownVerifier, now: float) -> None:
         """Move all sessions off a suspect verifier, or paused sessions off a draining one, where capacity allows."""

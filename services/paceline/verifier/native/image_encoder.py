@@ -18,7 +18,7 @@ MAX_TURN_S = 0.25  # a step with a long prefill would otherwise earn the tower s
 
 
 class ImageEncoder:
-    """Tenants take turns image by image, and so do their sessions. ``wake`` is called when one may run again."""
+    """Encodes one image at a time, with tenants taking turns. ``wake`` is called when a session may run again."""
 
     def __init__(
         self, verifier: NativeVerifier, images: NativeImages, thread: ComputeThread, wake: Callable[[], None]

@@ -179,7 +179,7 @@ def _thinking_fields(thinking: _Thinking | None, effort: str | None, template_kw
 
 
 def _add_messages(translation: Translation, body: AnthropicBody) -> tuple[list[Located], str | None]:
-    """Add the conversation. Return its blocks that add or remove tools, and the last effort that it sets."""
+    """Add the messages. Return the blocks that change the tools, and the last system message's reasoning effort."""
     tool_changes, effort = [], None
     if body.system:
         translation.add_message("system", role="system", content=_text_parts(body.system, "system"))

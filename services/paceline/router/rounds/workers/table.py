@@ -84,6 +84,9 @@ class KnownVerifier(_KnownWorker[VerifierInfo]):
     def kv_usage(self) -> float:
         return self.kv_held / self.info.kv_tokens if self.info.kv_tokens else 0.0
 
+    def is_silent(self, now: float, timeout_s: float) -> bool:
+        return now >= self.last_seen_at + timeout_s
+
     def record_heartbeat(self, kv_held: int, now: float) -> None:
         self.last_seen_at = now
         self.last_heartbeat_at = now
