@@ -29,6 +29,11 @@ async def redis_server(*options: str, max_bytes: int = MAX_BYTES) -> AsyncIterat
         yield server
 
 
+def state_server(*options: str, max_bytes: int = MAX_BYTES):
+    """A server for `router.state_redis`."""
+    return redis_server("--maxmemory-policy", "noeviction", "--appendonly", "yes", *options, max_bytes=max_bytes)
+
+
 @asynccontextmanager
 async def redis_client(
     url: str, *, budget_s: float = PATIENCE_S, max_pause_s: float = CHECK_INTERVAL_S

@@ -106,6 +106,10 @@ class RouterConfig(ServiceConfig):
     drafts: tuple[str, ...] = ()
     """Addresses of draft workers, as host:port."""
     registry: RouterRegistry = RouterRegistry()
+    state_redis: str = ""
+    """URL of a Redis or Valkey server that evicts nothing, apart from the cache's. It holds stored responses, rate
+    limits, budgets and the other state that makes several routers one service. `serve` starts one for several routers,
+    and the Helm chart installs one."""
     ingress_tls: Tls = Tls()
     """TLS for the HTTP and gRPC APIs. With `ca_file`, clients need certificates."""
     http_host: str = "127.0.0.1"
@@ -237,8 +241,7 @@ class RouterConfig(ServiceConfig):
     tenant_content: dict[str, ContentPolicy] = Field({})
     """Per-tenant overrides of `content`."""
     guardrails_file: str = ""
-    """YAML file with drafter guardrail rules and canaries, reloaded when it changes. Routers share their state through
-    `registry.redis`, or else `affinity_redis`."""
+    """YAML file with drafter guardrail rules and canaries, reloaded when it changes."""
     guardrails_state_folder: str = ""
     """Folder that keeps the last valid guardrail rules and their state over a restart. Defaults to one for each rules
     file under `$PACELINE_HOME/guardrails`."""
@@ -250,23 +253,21 @@ class RouterConfig(ServiceConfig):
     routes_file: str = ""
     """YAML file that maps aliases to models and fallbacks, reloaded when it changes."""
     routes_state_folder: str = ""
-    """Folder that keeps the last valid routes over a restart. Machines share them through `registry.redis`, or else
-    `affinity_redis`. Defaults to one for each routes file under `$PACELINE_HOME/routes`."""
+    """Folder that keeps the last valid routes over a restart. Defaults to one for each routes file under
+    `$PACELINE_HOME/routes`."""
     budget_state_folder: str = ""
-    """Local folder in which a machine's routers keep the usage of tenants with budgets. Machines share it through
-    `registry.redis`, or else `affinity_redis`. Defaults to one for each keys file under `$PACELINE_HOME/budgets`."""
+    """Local folder that keeps the usage of tenants with budgets over a restart. Defaults to one for each keys file
+    under `$PACELINE_HOME/budgets`."""
     budget_timeout_s: float = Field(1.0, gt=0)
-    """Maximum wait for the state folder or Redis. After it, `budget_on_store_error` applies."""
+    """Maximum wait for the state folder or `state_redis`. After it, `budget_on_store_error` applies."""
     budget_on_store_error: Literal["allow", "refuse"] = "allow"
-    """While Redis is unavailable, or the state folder if there is no Redis, requests of tenants with budgets proceed on
-    the usage that this router knows (`allow`) or get a retryable 503 (`refuse`)."""
+    """While `state_redis` is unavailable, or the state folder if there is none, requests of tenants with budgets
+    proceed on the usage that this router knows (`allow`) or get a retryable 503 (`refuse`)."""
     budget_namespace: str = ""
     """Name under which budget usage is kept in Redis. Clusters that have the same one share their budgets. Defaults to
     the variable PACELINE_BUDGET_NAMESPACE, which the Helm chart sets for each release, or else to `registry.name`."""
-    shared_rate_limits: bool = False
-    """Count each API key's rate limits across all routers, through `registry.redis`, or else `affinity_redis`."""
     rate_limit_timeout_s: float = Field(0.2, gt=0)
-    """With `shared_rate_limits`: maximum wait for Redis. After it, each router counts alone until Redis responds."""
+    """Maximum wait for `state_redis` to count a request. After it, each router counts alone until Redis responds."""
     previous_cluster_token_file: str = ""
     """File with the cluster token that is being replaced, to carry over the guardrail state and routes that it signed
     in Redis. It authenticates no calls."""

@@ -19,7 +19,7 @@ from typing import Any, Literal
 
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.cluster import ClusterNode
-from redis.exceptions import ResponseError, SlotNotCoveredError
+from redis.exceptions import OutOfMemoryError, ResponseError, SlotNotCoveredError
 
 from paceline.redis_client.address import Address, ServerRejectedError, as_os_error, error_text
 from paceline.redis_client.availability import enrol
@@ -27,7 +27,7 @@ from paceline.redis_client.bulk import Buffer, BulkConnection, BulkReply
 from paceline.redis_client.discovery import discover
 from paceline.redis_client.locator import Location, PrimaryLocator
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.types.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest, Unavailable
 from paceline.types.workers import CacheTier
 
 BUDGET_S = 0.2
@@ -43,9 +43,22 @@ _REDIRECTS = {"MOVED", "ASK"}
 _FAILOVER_ERRORS = {*_REDIRECTS, "CLUSTERDOWN", "READONLY", "MASTERDOWN", "LOADING"}
 
 Command = tuple[Any, ...]
-"""A command name, a key that selects the shard, and further arguments."""
+"""A command name, a key that selects the shard, and further arguments. For EVAL, its first key selects the shard."""
 
 log = logging.getLogger(__name__)
+
+
+class RedisFull(Unavailable):
+    """The server has reached its ``maxmemory``, and evicts nothing."""
+
+
+def _key_of(command: Command) -> Any:
+    return command[3 if command[0] == "EVAL" else 1]
+
+
+def _is_out_of_memory(error: ResponseError) -> bool:
+    """Before Redis 7, a script reports it within an error of its own."""
+    return isinstance(error, OutOfMemoryError) or "OOM command not allowed" in str(error)
 
 
 @dataclass(slots=True)
@@ -112,16 +125,24 @@ class RedisClient:
         budget_s: the time limit of one ``execute`` or ``execute_bulk`` call.
         max_pause_s: shortens the interval between attempts to reconnect.
         purpose: the prefix of log lines, and the label ``use`` of the availability gauge.
+        holds_state: whether the server must keep its keys, unlike a cache. It selects the advice that is logged.
     """
 
     def __init__(
-        self, url: str, *, budget_s: float = BUDGET_S, max_pause_s: float = CHECK_INTERVAL_S, purpose: str = "cache"
+        self,
+        url: str,
+        *,
+        budget_s: float = BUDGET_S,
+        max_pause_s: float = CHECK_INTERVAL_S,
+        purpose: str = "cache",
+        holds_state: bool = False,
     ) -> None:
         self.counts = ShardCounts()
         self._budget_s = budget_s
         self._node_timeout_s = max(budget_s, MIN_NODE_TIMEOUT_S)
         self._check_interval_s = min(max_pause_s, CHECK_INTERVAL_S)
         self._purpose = purpose
+        self._holds_state = holds_state
         self._warn = RateLimitedLogger(log)
         self._redis: Redis | RedisCluster | None = None
         self._shards: dict[str, Shard] = {}  # by Cluster node name; a standalone server has the empty name
@@ -169,10 +190,33 @@ class RedisClient:
 
     async def execute(self, commands: Sequence[Command]) -> list[Any]:
         """Return redis-py's reply to each small command, or None on failure. Each shard gets one pipeline."""
+        return [None if isinstance(reply, Exception) else reply for reply in await self._execute(commands)]
+
+    async def execute_or_raise(self, commands: Sequence[Command]) -> list[Any]:
+        """Like ``execute``, but None stands only for nil. The errors name no address, so clients may see them.
+
+        Raises:
+            RedisFull: a command was refused for lack of memory. The others may have taken effect.
+            Unavailable: any other failure.
+        """
+        await self.start()
+        replies = await self._execute(commands)
+        server = f"the Redis server for {self._purpose}"
+        for reply in replies:
+            if isinstance(reply, ResponseError) and _is_out_of_memory(reply):
+                raise RedisFull(f"{server} is full")
+            if isinstance(reply, ResponseError):
+                raise Unavailable(f"{server} refuses commands; the router's log has its reply")
+            if isinstance(reply, Exception):
+                raise Unavailable(f"{server} does not answer")
+        return replies
+
+    async def _execute(self, commands: Sequence[Command]) -> list[Any]:
+        """Return each command's reply, or the exception that took its place."""
         indices_by_shard: dict[Shard | None, list[int]] = {}
         if self.is_cluster:
             for index, command in enumerate(commands):
-                indices_by_shard.setdefault(self._shard_for(command[1]), []).append(index)
+                indices_by_shard.setdefault(self._shard_for(_key_of(command)), []).append(index)
         elif commands:
             indices_by_shard[self._shard_for(b"")] = list(range(len(commands)))
         tasks = []
@@ -181,7 +225,7 @@ class RedisClient:
             tasks.append(task := asyncio.create_task(self._round_trip(shard, send)))
             self._pipelines.add(task)
             task.add_done_callback(self._pipelines.discard)
-        replies: list[Any] = [None] * len(commands)
+        replies: list[Any] = [ConnectionError()] * len(commands)
         for indices, shard_replies in zip(indices_by_shard.values(), await asyncio.gather(*tasks), strict=True):
             for index, reply in zip(indices, shard_replies, strict=False):
                 replies[index] = reply
@@ -209,8 +253,8 @@ class RedisClient:
             loop = asyncio.get_running_loop()
             return await loop.run_in_executor(self._threads[direction], shard.execute_bulk, command, deadline)
 
-        replies: list[Buffer | None] = await self._round_trip(self._shard_for(key), send)
-        return replies[0] if replies else None
+        replies: list[Buffer | ResponseError | None] = await self._round_trip(self._shard_for(key), send)
+        return next((reply for reply in replies if not isinstance(reply, ResponseError)), None)
 
     async def close(self) -> None:
         """Wait for running commands and checks, which have deadlines, and close the connections."""
@@ -223,7 +267,7 @@ class RedisClient:
 
     async def _execute_key_by_key(self, commands: Sequence[Command]) -> list[Any]:
         replies: list[Any] = []
-        for _, same_key in groupby(commands, key=lambda command: command[1]):
+        for _, same_key in groupby(commands, key=_key_of):
             replies += await self.execute(list(same_key))
             if None in replies:
                 break
@@ -266,7 +310,7 @@ class RedisClient:
         return replies
 
     async def _round_trip(self, shard: Shard | None, send: Callable[[Shard, float], Awaitable[list[Any]]]) -> list[Any]:
-        """Call ``send`` within the budget. Return its replies with None for each error, or no replies on failure."""
+        """Call ``send`` within the budget. Return its replies, including error replies, or none on failure."""
         started_at = time.monotonic()
         self._start_watcher()
         if shard is None or shard.failure or self._closed.is_set():
@@ -280,10 +324,9 @@ class RedisClient:
         except OSError as error:
             self._on_failure(shard, started_at, error)
             return []
-        for index, reply in enumerate(replies):
+        for reply in replies:
             if isinstance(reply, ResponseError):
                 self._on_error_reply(shard, reply)
-                replies[index] = None
         return replies
 
     def _on_failure(self, shard: Shard, started_at: float, error: OSError) -> None:
@@ -405,7 +448,8 @@ class RedisClient:
             return
         address = location.address
         server = await discover(address, DISCOVERY_TIMEOUT_S)
-        for warning in () if self._redis else server.warnings:
+        warnings = server.state_warnings if self._holds_state else server.warnings
+        for warning in () if self._redis else warnings:
             log.warning("%s: %s: %s", self._purpose, address, warning)
         if server.cluster_seed is not None:
             async with asyncio.timeout(DISCOVERY_TIMEOUT_S):

@@ -17,15 +17,23 @@ from paceline.redis_client.locator import PrimaryLocator
 
 REPLICA_BUFFER_BYTES = 1 << 30
 SETTINGS = ("lazyfree-lazy-eviction", "client-output-buffer-limit", "cluster-require-full-coverage")
+_UNPROTECTED = "anyone who can reach the server can read and write its data: set a password"
 
 
 @dataclass(frozen=True, slots=True)
 class ServerInfo:
     address: Address  # with Sentinel, that of the primary
     cluster_seed: Address | None  # a TCP address of the server's Cluster, if it belongs to one
-    warnings: tuple[str, ...]
-    evicts: bool  # whether any key may be evicted when the server is full
+    warnings: tuple[str, ...]  # for a cache
+    state_warnings: tuple[str, ...]  # for a server that must keep its keys
+    eviction_policy: str  # empty if it evicts no key at all, not even one that expires; or if that is unknown
+    run_id: str  # identifies the process; empty if unknown
     read_only: bool | None  # whether it is a replica that refuses writes; None if INFO is not permitted
+
+    @property
+    def evicts(self) -> bool:
+        """Whether any key may be evicted when the server is full, even one that never expires."""
+        return self.eviction_policy.startswith("allkeys-")
 
 
 async def discover(address: Address, timeout_s: float) -> ServerInfo:
@@ -45,9 +53,20 @@ async def discover(address: Address, timeout_s: float) -> ServerInfo:
             with suppress(ResponseError):  # many deployments forbid CONFIG
                 settings |= await client.config_get(name)
         seed = await _cluster_seed(client, address, info)
-    evicts = info.get("maxmemory") != "0" and info.get("maxmemory_policy", "").startswith("allkeys-")
-    read_only = info.get("slave_read_only") == "1" if info else None
-    return ServerInfo(address, seed, tuple(warnings(info, settings, private=address.private)), evicts, read_only)
+    return ServerInfo(
+        address,
+        seed,
+        warnings=tuple(warnings(info, settings, private=address.private)),
+        state_warnings=tuple(state_warnings(info, private=address.private)),
+        eviction_policy=_eviction_policy(info),
+        run_id=info.get("run_id", ""),
+        read_only=info.get("slave_read_only") == "1" if info else None,
+    )
+
+
+def _eviction_policy(info: Mapping[str, str]) -> str:
+    policy = info.get("maxmemory_policy", "")
+    return "" if info.get("maxmemory") == "0" or policy == "noeviction" else policy
 
 
 async def _cluster_seed(client: Redis, address: Address, info: Mapping[str, str]) -> Address | None:
@@ -105,7 +124,7 @@ def check_version(info: Mapping[str, str]) -> None:
 
 
 def warnings(info: Mapping[str, str], settings: Mapping[str, str], *, private: bool) -> Iterable[str]:
-    """Yield configuration problems, each with its remedy.
+    """Yield the configuration problems of a cache, each with its remedy.
 
     Args:
         info: the fields of INFO.
@@ -127,7 +146,19 @@ def warnings(info: Mapping[str, str], settings: Mapping[str, str], *, private: b
     if info.get("cluster_enabled") == "1" and settings.get("cluster-require-full-coverage") == "yes":
         yield "losing one master stops the whole Cluster: set cluster-require-full-coverage to no"
     if not private:
-        yield "anyone who can reach the server can read and write its data: set a password"
+        yield _UNPROTECTED
+
+
+def state_warnings(info: Mapping[str, str], *, private: bool) -> Iterable[str]:
+    """As ``warnings``, for a server that must keep its keys."""
+    if not info:
+        yield "cannot read the server's configuration: set maxmemory-policy to noeviction, and appendonly to yes"
+    if policy := _eviction_policy(info):
+        yield f"maxmemory-policy is {policy}, so a full server drops conversations and budgets: set it to noeviction"
+    if info.get("aof_enabled") == "0" and info.get("connected_slaves") == "0":
+        yield "a crash of the server loses conversations and budgets: set appendonly to yes, or add a replica"
+    if not private:
+        yield _UNPROTECTED
 
 
 @asynccontextmanager

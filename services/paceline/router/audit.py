@@ -28,7 +28,7 @@ _UNWRITABLE = "the audit log cannot be written at the moment"
 def redacted_config(config: RouterConfig) -> dict[str, Any]:
     """Return the configuration without OTLP headers, Redis URLs and credentials in other URLs."""
     text = config.model_dump_json(
-        exclude={"telemetry": {"otlp_headers"}, "registry": {"redis"}, "affinity_redis": True}
+        exclude={"telemetry": {"otlp_headers"}, "registry": {"redis"}, "affinity_redis": True, "state_redis": True}
     )
     return dict(json.loads(re.sub(r'://[^/"]*@', "://", text)))
 

@@ -13,6 +13,11 @@ def redis_url(config: RouterConfig) -> str:
     return config.registry.redis or config.affinity_redis
 
 
+def former_redis_url(config: RouterConfig) -> str:
+    """Return the server in which routers up to 0.6.0 kept their state, which may evict it."""
+    return config.registry.redis or config.affinity_redis
+
+
 def cluster_trusts(config: RouterConfig) -> list[Trust]:
     """Return the credentials under which state is kept in Redis: the current ones, then any previous token."""
     previous = read_token(config.previous_cluster_token_file, "previous_cluster_token_file")

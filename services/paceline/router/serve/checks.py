@@ -36,9 +36,6 @@ def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning
         from paceline.redis_client.address import Address
 
         Address.parse(registry.redis, "registry.redis")
-    if config.shared_rate_limits and not redis_url(config):
-        hint = "set registry.redis or affinity_redis"
-        raise InvalidRequest("shared_rate_limits", problem="sharing them requires Redis", hint=hint)
     if config.response_store.shared and not redis_url(config):
         hint = "set registry.redis or affinity_redis"
         raise InvalidRequest("response_store.shared", problem="sharing responses requires Redis", hint=hint)

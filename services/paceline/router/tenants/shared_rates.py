@@ -10,8 +10,8 @@ import time
 from collections.abc import Callable, Sequence
 
 from paceline.config.router import RouterConfig
-from paceline.redis_client.client import Command, RedisClient
-from paceline.router.shared_state import redis_url
+from paceline.redis_client.client import Command
+from paceline.router.state_server import state_client
 from paceline.router.tenants.rate_limit import MINUTE_S, Charge, RateLimit
 from paceline.runtime.rpc.trust import Trust
 
@@ -24,7 +24,7 @@ class SharedRates:
     """A ``RateStore`` that belongs to one event loop. ``clock`` returns Unix time."""
 
     def __init__(self, config: RouterConfig, clock: Callable[[], float] = time.time) -> None:
-        self.client = RedisClient(redis_url(config), budget_s=config.rate_limit_timeout_s, purpose="rate limits")
+        self.client = state_client(config, "rate limits", config.rate_limit_timeout_s)
         self._trust = Trust.of(config)
         self._cluster = config.registry.name
         self._clock = clock

@@ -48,7 +48,7 @@ class TenantStorage:
         if url := redis_url(config):
             self.receipts = ReplicatedReceipts(RedisReceipts(url, config.budget_timeout_s), self.receipts)
         self._warning = durability_warning(config, mount_table)
-        self._rates = SharedRates(config) if config.shared_rate_limits else None
+        self._rates = SharedRates(config) if config.state_redis else None
         stores: list[CounterStore] = [self._file, *(redis_stores(config) if redis_url(config) else ())]
         self._required = stores[-1].name if config.budget_on_store_error == "refuse" else ""
         self.ledger = BudgetLedger(stores, tenants=lambda: keys.tenants_with_budgets, required_store=self._required)

@@ -124,7 +124,7 @@ async def test_a_spent_key_gets_only_so_many_receipts_checked():
 async def test_the_sdk_leaves_a_draining_router_at_once_despite_a_shared_debt(tmp_path, in_prefill):
     prompt, tenants = [97] * 4000, {"acme": {"requests_per_minute": 1, "tokens_per_minute": 10}}
     async with verifiers() as workers, redis_server() as redis:
-        shared = {"affinity_redis": redis.url, "shared_rate_limits": True, "rate_limit_timeout_s": 60}
+        shared = {"state_redis": redis.url, "rate_limit_timeout_s": 60}
         async with (
             router(tmp_path, workers, tenants=tenants, **shared) as old,
             router(tmp_path, workers, tenants=tenants, **shared) as new,

@@ -7,10 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.router.serve.checks import check_config
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.router.tenants.shared_rates import SharedRates
-from paceline.types.errors import InvalidRequest, Overloaded
+from paceline.types.errors import Overloaded
 
 from tests.redis_servers import redis_client, redis_server, run_command
 from tests.unit.router.routes.kit import complete, key_of, router, verifiers
@@ -22,7 +21,7 @@ async def fleet():
     """One key on three routers. Only the test moves their clock and flushes their charges."""
     async with redis_server() as redis, redis_client(redis.url) as client, AsyncExitStack() as stack:
         fleet = SimpleNamespace(now=1.8e9, redis=redis, client=client)
-        config = RouterConfig(affinity_redis=redis.url, rate_limit_timeout_s=PATIENCE_S)
+        config = RouterConfig(state_redis=redis.url, rate_limit_timeout_s=PATIENCE_S)
         fleet.stores = [SharedRates(config, lambda: fleet.now) for _ in range(3)]
         fleet.rates = [RateLimit(10, 600, lambda: fleet.now) for _ in range(3)]
         for store, rate in zip(fleet.stores, fleet.rates, strict=True):
@@ -80,7 +79,7 @@ async def test_routers_count_alone_while_redis_refuses_writes_and_then_catch_up(
 
 async def test_routers_share_a_limit_without_storing_the_key(tmp_path):
     async with redis_server() as redis, redis_client(redis.url) as client, verifiers() as workers:
-        settings = {"affinity_redis": redis.url, "shared_rate_limits": True, "rate_limit_timeout_s": PATIENCE_S}
+        settings = {"state_redis": redis.url, "rate_limit_timeout_s": PATIENCE_S}
         settings["tenants"] = {"acme": {"requests_per_minute": 1}}
         async with router(tmp_path, workers, **settings) as first, router(tmp_path, workers, **settings) as second:
             responses = await asyncio.gather(*(complete(each, "acme", model="big") for each in (first, second)))
@@ -89,8 +88,3 @@ async def test_routers_share_a_limit_without_storing_the_key(tmp_path):
     key = key_of("acme").encode()
     assert key not in name
     assert hashlib.sha256(key).hexdigest()[:16] not in name.decode()
-
-
-def test_sharing_needs_redis():
-    with pytest.raises(InvalidRequest, match=r"shared_rate_limits.*affinity_redis"):
-        check_config(RouterConfig(verifiers=("127.0.0.1:1",), shared_rate_limits=True))
