@@ -14,7 +14,7 @@ from paceline.config.router import RouterConfig
 from paceline.files import output_kinds
 from paceline.files.outputs import check_output
 from paceline.files.paths import expand_path
-from paceline.router.shared_state import cluster_trusts, redis_url
+from paceline.router.shared_state import cluster_trusts
 from paceline.router.tenants.auth import load_keys
 from paceline.runtime.machine.ports import host_of
 from paceline.runtime.rpc.certificates import Certificates
@@ -36,9 +36,6 @@ def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning
         from paceline.redis_client.address import Address
 
         Address.parse(registry.redis, "registry.redis")
-    if config.response_store.shared and not redis_url(config):
-        hint = "set registry.redis or affinity_redis"
-        raise InvalidRequest("response_store.shared", problem="sharing responses requires Redis", hint=hint)
     if config.audit.folder:
         prepare(config.audit)
     if config.guardrails_file or config.routes_file:
