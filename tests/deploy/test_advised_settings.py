@@ -35,7 +35,7 @@ def render(values: str) -> list[Object]:
 
 def config_of(objects: list[Object], name: str) -> Object:
     values = yaml.safe_load(named(objects, "ConfigMap")[name]["data"]["config.yaml"])
-    return expand_env(values, {"POD_IP": "127.0.0.1", "CPUS": "1"})
+    return expand_env(values, {"POD_IP": "127.0.0.1", "CPUS": "1", "REDIS_URL": "", "STATE_REDIS_URL": ""})
 
 
 @pytest.mark.parametrize(

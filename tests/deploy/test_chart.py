@@ -172,7 +172,8 @@ def test_every_referenced_metric_is_exported_by_its_component() -> None:
             {"auditClaim": "log", "auditAccessMode": "ReadWriteOncePod", "scaling": {"replicas": 2}},
             "for more than one router",
         ),
-        ("registry", "redis", "redis.mode: expected trial or external"),
+        ("redis.mode", "external", "redis.urlSecret: expected a Secret"),
+        ("state.mode", "external", "state.urlSecret: expected a Secret"),
     ],
 )
 def test_invalid_values_are_rejected(path: str, value: object, message: str) -> None:
@@ -189,7 +190,7 @@ def test_a_copy_of_the_chart_renders(tmp_path: Path) -> None:
 def test_a_numeric_tag_keeps_its_digits(tag: int) -> None:
     from_flag = helm.run("helm", "template", CHART, f"--set=image.tag={tag}")
     for text in (from_flag, helm.manifest({"image": {"tag": tag}})):
-        assert set(re.findall(r"image: \S+:(\S+)", text)) == {str(tag)}
+        assert set(re.findall(r"image: \S+/paceline/\S+:(\S+)", text)) == {str(tag)}
 
 
 def with_rules(*rules: str) -> str:
@@ -356,7 +357,7 @@ def test_startup_and_liveness_probes_are_lenient_and_readiness_is_strict() -> No
     for spec in pod_specs(named(rendered({}), "Deployment")):
         start, live, ready = (spec["containers"][0][f"{kind}Probe"] for kind in ("startup", "liveness", "readiness"))
         assert start["periodSeconds"] * start["failureThreshold"] >= 600
-        assert (live["grpc"], live["failureThreshold"]) == ({"port": 9002, "service": "liveness"}, 10)
+        assert live["grpc"] == {"port": 9002, "service": "liveness"}
         assert (ready["grpc"], ready["periodSeconds"], ready["failureThreshold"]) == ({"port": 9002}, 1, 1)
 
 
@@ -368,7 +369,6 @@ ALL_ON: Object = {
     },
     "pool": {"drafter": {"checkpoint": "/drafter"}},
     "tls": {"mode": "certManager"},
-    "redis": {"mode": "trial"},
     "blobs": {"gib": 8},
     "jaeger": {"enabled": True},
     "ingress": {"host": "host"},
@@ -379,6 +379,8 @@ PREREQUISITES = {"redis.urlSecret": ("redis", {"mode": "external", "urlSecret": 
     f"router.scaling.{name}": ("router.scaling", {"owner": "hpa"}) for name in ("min", "max", "sessions")
 }
 PREREQUISITES |= {
+    "state.urlSecret": ("state", {"mode": "external", "urlSecret": "url"}),
+    "state.mode": ("state.urlSecret", "url"),
     "pool.models.fetch": ("pool.models.claim", "m"),
     "router.auditAnchorsClaim": ("router.auditClaim", "log"),
     "router.auditAccessMode": ("router.auditClaim", "log"),
@@ -399,6 +401,7 @@ ALTERNATIVES: Object = {
     "strategy": {"type": "Recreate"}, "resources": {"requests": {"cpu": "300m"}}, "replicas": 3, "max": 5,
     "affinity": {"nodeAffinity": {"name": "other"}}, "checkpoint": "/other",
     "headResources": {"requests": {"cpu": "300m"}},
+    "redis.memoryMib": 99, "state.mode": "external", "state.disruptions": 0,
 } | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
 
 

@@ -33,7 +33,7 @@ def shared_mounts(objects: list[Object]) -> list[tuple[str, str, bool]]:
         for pod in pod_specs(objects)
         for container in pod["containers"]
         for mount in container.get("volumeMounts", ())
-        for volume in pod["volumes"]
+        for volume in pod.get("volumes", ())
         if volume["name"] == mount["name"] and learner_of(objects).folder.startswith(mount["mountPath"] + "/")
     )
 

@@ -46,6 +46,9 @@ def values_from(settings):
         pytest.param({"router": {"mode": "rayservice", "scaling": {"min": 3}}}, "router", id="Ray"),
         pytest.param({"router": {"mode": "rayservice", "ray": {"redisAddress": "r:1"}}}, "router.ray", id="Ray, Redis"),
         pytest.param({"learn": {"enabled": True, "claim": "c"}}, "learn", id="learner"),
+        pytest.param(
+            {"redis": {"mode": "none"}, "state": {"mode": "external", "urlSecret": "s"}}, "redis state", id="no Redis"
+        ),
         pytest.param({"networkPolicy": {"enabled": False}}, "networkPolicy", id="no policies"),
     ],
 )
@@ -155,7 +158,7 @@ def test_a_malformed_value_is_refused(path, value):
         ({"router.strategy.rollingUpdate.maxSurge": "0%"}, "router.strategy.rollingUpdate.maxUnavailable"),
         ({"verifiers.main.scaling.min": 3, "pool.scaling.max": 2}, "verifiers.main.scaling.min: expected at most"),
         ({"pool.scaling.owner": "autoscaler", "autoscaler.config.goals.verifiers.min": 9}, "at most the max, 8; got 9"),
-        ({"redis.mode": "trial", "redis.image": ""}, "redis.image: expected an image"),
+        ({"redis.image": ""}, "redis.image: expected an image"),
         ({"learn.enabled": True, "learn.device": "gpu"}, "learn.device: expected a device resource"),
     ],
 )

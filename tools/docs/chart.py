@@ -26,6 +26,8 @@ Native = dict[str, Any]  # a Kubernetes object, validated by the API server
 PoolName = Annotated[str, Field(pattern=r"^[a-z0-9]([a-z0-9-]{0,14}[a-z0-9])?$")]
 Digest = Annotated[str, Field(pattern=r"^(sha256:[0-9a-f]{64})?$")]
 Pinned = Annotated[str, Field(json_schema_extra={"not": {"pattern": "(^|:)latest"}})]
+# The schema lets these pass, so that a template can refuse them with a remedy.
+REMOVED_SETTINGS = (("RouterConfig", "shared_rate_limits"), ("ResponseStoreConfig", "shared"))
 
 
 class Group(StrictConfig):
@@ -91,7 +93,8 @@ class Scheduling(Group):
     affinity: Native = Field({})
     """Affinity rules of the pods."""
     topology_spread_constraints: tuple[Native, ...] = ()
-    """Spread constraints. One without a labelSelector selects these pods."""
+    """Spread constraints. One without a labelSelector selects these pods. Routers prefer different nodes and zones
+    unless they have constraints or a podAntiAffinity."""
     priority_class_name: str = ""
     """PriorityClass of the pods."""
 
@@ -103,7 +106,7 @@ class Pods(Scheduling):
     strategy: Native = Field({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}})
     """Rollout strategy. Without a spare GPU, or with a single-node volume, use maxSurge 0 and maxUnavailable 1."""
     disruptions: int = Field(1, ge=0)
-    """Maximum number of pods that may be evicted at once."""
+    """Maximum number of pods that may be evicted at once, even if there is only one. 0 blocks node drains."""
     startup_seconds: int = Field(1800, ge=600)
     """Time allowed for a pod to load its model and, with vLLM, to compile it and capture CUDA graphs."""
     pre_stop_seconds: int = Field(5, ge=1)
@@ -220,7 +223,7 @@ class Autoscaler(Scheduling):
     resources: Native = resources("100m", "256Mi")
     """Container resources."""
     config: AutoscalerConfig = AutoscalerConfig()
-    """The autoscaler's `profile` and `goals`, as written by `paceline simulate --values`."""
+    """The autoscaler's `goals`. It measures the workers itself, so `profile` is optional."""
 
 
 class Learn(Scheduling):
@@ -259,15 +262,34 @@ class ChartTls(Group):
     NAME-tls."""
 
 
-class Redis(Group):
-    mode: Literal["none", "trial", "external"] = "none"
-    """`trial` runs a single pod without persistence. With `none`, every rollout resets tenant budgets."""
+class Redis(Scheduling):
+    mode: Literal["bundled", "external", "none", "trial"] = "bundled"
+    """The Redis of the shared prefix cache, which evicts keys. `bundled` runs one pod without persistence. `trial` is
+    that pod as charts up to 0.6 defined it, so that an upgrade does not restart it."""
     url_secret: str = ""
     """For `external`: Secret with a redis:// or rediss:// URL, including credentials, under the key `url`."""
     image: Pinned = "valkey/valkey:8.1.3"
-    """Image for `trial`."""
+    """Image of both bundled servers, with valkey-server and valkey-cli."""
+    memory_mib: int | None = Field(None, ge=64)
+    """Capacity of the bundled cache: by default 1,024, or 4,096 if verifiers have a device and `mode` is not `trial`.
+    The pod requests half as much again."""
+
+
+class State(Scheduling):
+    mode: Literal["bundled", "external", "none"] = "bundled"
+    """The Redis with conversations, rate limits, budgets, receipts and idempotency keys, which evicts nothing.
+    `bundled` runs one pod with a volume. `none` allows only one router, whose state ends with its pod."""
+    url_secret: str = ""
+    """For `external`: Secret with a redis:// or rediss:// URL, including credentials, under the key `url`. That server
+    needs persistence and `maxmemory-policy noeviction`, and cannot be the cache's."""
     memory_mib: int = Field(1024, ge=64)
-    """Cache capacity for `trial`."""
+    """Capacity of the bundled server. The pod may use twice as much while it rewrites its file."""
+    gib: int = Field(8, ge=1)
+    """Size of its volume, at least four times its capacity. The claim outlives `helm uninstall`."""
+    storage_class: str = ""
+    """Defaults to the cluster's default StorageClass."""
+    disruptions: int = Field(1, ge=0, le=1)
+    """0 refuses to evict its pod, which blocks a drain of its node."""
 
 
 class Blobs(Group):
@@ -324,8 +346,8 @@ class Monitoring(Group):
 
 class NetworkPolicy(Group):
     enabled: bool = True
-    """Allow only routers to reach workers, verifiers to reach draft workers, and this release to reach Redis and
-    Jaeger."""
+    """Allow only routers to reach workers and the state's Redis, verifiers to reach draft workers, and this release to
+    reach the cache's Redis and Jaeger."""
     clients: tuple[Native, ...] = ()
     """Peers allowed to reach the routers. Empty allows all."""
     scrapers: tuple[Native, ...] = (
@@ -350,10 +372,13 @@ class Values(Group):
     registry: Literal["kubernetes", "redis"] = "kubernetes"
     """How routers discover workers."""
     existing_secret: str = ""
-    """Secret with cluster-token, metrics-token, api-keys.yaml, api-key (one of the keys, for `helm test`) and, for a
-    trial Redis, redis-password. Generated by default; provide one where Helm cannot use lookup, as under Argo CD."""
+    """Secret with cluster-token, metrics-token, api-keys.yaml and api-key (one of the keys, for `helm test`).
+    Generated by default. Where Helm cannot use lookup, as under Argo CD, provide one that also has redis-password."""
     tls: ChartTls = ChartTls()
     redis: Redis = Redis()
+    """The cache's Redis. Its pod has the routers' nodeSelector, tolerations and priorityClassName by default."""
+    state: State = State()
+    """The state's Redis. Its pod has the routers' nodeSelector, tolerations and priorityClassName by default."""
     blobs: Blobs = Blobs()
     jaeger: Jaeger = Jaeger()
     ingress: Ingress = Ingress()
@@ -400,6 +425,8 @@ def schema() -> str:
     for service in (VerifierConfig, DraftConfig, RouterConfig, AutoscalerConfig):
         _allow_deprecated_keys(root["$defs"], service)
     _match_guardrails_loader(root["$defs"])
+    for group, key in REMOVED_SETTINGS:
+        root["$defs"][group]["properties"][key] = {"deprecated": True, "description": "Removed; see `state`."}
     root["$defs"]["RoutesConfig"]["properties"]["version"]["type"] = ["string", "number"]
     return json.dumps({"$schema": "https://json-schema.org/draft/2020-12/schema", **root}, indent=1) + "\n"
 

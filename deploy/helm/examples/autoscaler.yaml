@@ -1,5 +1,5 @@
 # Scales both pools together, and removes the draft workers while speculation is not worth their cost.
-# `paceline simulate --values` writes such a file with your model's profile.
+# It needs only goals, since it takes step times from the running workers.
 pool:
   scaling: {owner: autoscaler, max: 16}
 drafts:

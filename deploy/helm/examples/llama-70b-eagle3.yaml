@@ -28,9 +28,9 @@ drafts:
 router:
   waitForWorkersSeconds: 7200  # both verifiers restart, one after the other
   scaling: {replicas: 2}
-  topologySpreadConstraints: [{maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}]
 tls: {mode: certManager}
 redis: {mode: external, urlSecret: redis}
+state: {mode: external, urlSecret: state-redis}  # another server, which evicts nothing
 blobs: {gib: 2048, storageClass: local-nvme}
 monitoring: {enabled: true}
 gateway:

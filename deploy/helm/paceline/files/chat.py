@@ -3,6 +3,7 @@
 import os
 import ssl
 import sys
+import time
 
 import httpx
 
@@ -10,10 +11,15 @@ address, server_name = sys.argv[1:]
 certificate = os.environ.get("CERTIFICATE")  # the routers' certificate, if they serve TLS
 tls = ssl.create_default_context(cadata=certificate)
 tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-url = f"{'https' if certificate else 'http'}://{address}/v1"
+origin = f"{'https' if certificate else 'http'}://{address}"
 sni = {"sni_hostname": server_name}
 headers = {"authorization": f"Bearer {os.environ['API_KEY']}"}
-with httpx.Client(base_url=url, headers=headers, verify=tls, timeout=120, trust_env=False) as client:
+with httpx.Client(base_url=f"{origin}/v1", headers=headers, verify=tls, timeout=120, trust_env=False) as client:
+    deadline = time.monotonic() + 240  # within the default timeout of `helm test`
+    while (ready := client.get(f"{origin}/readyz", extensions=sni)).status_code == httpx.codes.SERVICE_UNAVAILABLE:
+        if time.monotonic() > deadline:
+            sys.exit(f"no verifier is ready: {ready.text}")
+        time.sleep(1)
     models = client.get("/models", extensions=sni).raise_for_status().json()["data"]
     for model in models:
         chat = {"model": model["id"], "messages": [{"role": "user", "content": "Say hello."}], "max_tokens": 16}

@@ -50,7 +50,7 @@ effect, with which a release may be running.
 - paths: '{{ $pods }}\.config\.health_port'
   pattern: '9002'
   expected: 9002, which the probes use
-- paths: '(({{ $pods }}|redis|ingress|blobs)\.)?(models\.|ray\.)?\w*(Secret|[cC]laim|[cC]lassName|storageClass)'
+- paths: '(({{ $pods }}|redis|state|ingress|blobs)\.)?(models\.|ray\.)?\w*(Secret|[cC]laim|[cC]lassName|storageClass)'
   pattern: '({{ $dnsName }})?'
   expected: the name of a Kubernetes object, of lower-case letters, digits, "-" and "."
 - paths: 'tls\.secretPrefix|gateway\.endpointPicker'

@@ -116,20 +116,22 @@ securityContext:
 {{- $digest := empty .pool | ternary .root.Values.router.digest .values.digest -}}
 image: {{ $image.repository }}/{{ empty .pool | ternary "router" (empty .vllm | ternary .component "verifier") }}:{{ $tag }}{{ with $digest }}@{{ . }}{{ end }}
 {{ include "paceline.confined" . }}
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{/* Kills a container within 30 s of freezing, but none that answers once in 20 s. A frozen process cannot drain. */}}
+{{- define "paceline.livenessTiming" -}}
+periodSeconds: 5, failureThreshold: 4, terminationGracePeriodSeconds: 2
 {{- end }}
 
 {{/* Liveness tolerates several failures; readiness fails at the first. A worker's health port opens once its model is loaded. */}}
 {{- define "paceline.probes" -}}
 startupProbe:
   grpc: {port: 9002, service: liveness}
-  periodSeconds: 10
+  periodSeconds: 2
   timeoutSeconds: 5
-  failureThreshold: {{ div .values.startupSeconds 10 }}
-livenessProbe:
-  grpc: {port: 9002, service: liveness}
-  periodSeconds: 10
-  timeoutSeconds: 5
-  failureThreshold: 10
+  failureThreshold: {{ div .values.startupSeconds 2 }}
+livenessProbe: {grpc: {port: 9002, service: liveness}, timeoutSeconds: 5, {{ include "paceline.livenessTiming" . }}}
 {{ include "paceline.readiness" . }}
 {{- end }}
 
@@ -148,21 +150,16 @@ lifecycle:
 {{ add .values.preStopSeconds .values.drainSeconds 15 }}
 {{- end }}
 
-{{/* The environment, configuration and volumes common to routers and workers. */}}
-{{- define "paceline.env" -}}
-{{- $redis := .root.Values.redis -}}
+{{- define "paceline.podEnv" -}}
 - {name: HOME, value: /tmp}  # vLLM, Triton, torch and CUDA cache compiled code here; the root filesystem is read-only
 - name: POD_IP
   valueFrom: {fieldRef: {fieldPath: status.podIP}}
-{{- if eq $redis.mode "trial" }}
-- name: REDIS_PASSWORD
-  valueFrom: {secretKeyRef: {name: {{ include "paceline.secret" .root }}, key: redis-password}}
-- name: REDIS_URL
-  value: redis://:$(REDIS_PASSWORD)@{{ include "paceline.name" .root }}-redis:6379
-{{- else if eq $redis.mode "external" }}
-- name: REDIS_URL
-  valueFrom: {secretKeyRef: {name: {{ required "redis.urlSecret: expected a Secret's name, as redis.mode is external" $redis.urlSecret }}, key: url}}
 {{- end }}
+
+{{/* The environment, configuration and volumes common to routers and workers. */}}
+{{- define "paceline.env" -}}
+{{ include "paceline.podEnv" . }}
+{{- include "paceline.cache.env" (list .root "cache") }}
 {{- with .values.env }}
 {{ toYaml . }}
 {{- end }}
@@ -181,7 +178,7 @@ drain_timeout_s: {{ .values.drainSeconds }}
 tls: {cert_file: /etc/paceline/tls/tls.crt, key_file: /etc/paceline/tls/tls.key, ca_file: /etc/paceline/tls/ca.crt}
 {{- end }}
 {{- if eq $all.registry "redis" }}
-{{- if eq $all.redis.mode "none" }}{{ fail "redis.mode: expected trial or external, as registry is redis; got none" }}{{ end }}
+{{- if eq $all.redis.mode "none" }}{{ fail "redis.mode: expected bundled or external, as registry is redis; got none" }}{{ end }}
 registry: {redis: "${REDIS_URL}", name: "{{ .root.Release.Namespace }}.{{ .root.Release.Name }}"}
 {{- end }}
 {{ include "paceline.telemetry" . }}
@@ -299,6 +296,21 @@ spec:
 {{- end -}}
 {{- end }}
 
+{{- define "paceline.disruptionBudget" -}}
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+{{ include "paceline.metadata" . }}
+spec:
+  {{- if eq (.values.mode | default "") "rayservice" }}
+  minAvailable: {{ sub .values.scaling.min .values.disruptions | max 0 }}  # a RayCluster has no scale subresource
+  {{- else }}
+  maxUnavailable: {{ .values.disruptions }}
+  {{- end }}
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {{- include "paceline.selector" . | nindent 6 }}
+{{- end }}
+
 {{/* A unit's ConfigMap, PodDisruptionBudget, and HPA or KEDA ScaledObject, which scales on `metric`. */}}
 {{- define "paceline.supportingObjects" -}}
 {{- $scaling := .values.scaling -}}
@@ -318,18 +330,7 @@ data:
   routes.yaml: | {{- toYaml . | nindent 4 }}
   {{- end }}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-{{ include "paceline.metadata" . }}
-spec:
-  {{- if eq (.values.mode | default "") "rayservice" }}
-  minAvailable: {{ sub $scaling.min .values.disruptions | max 0 }}  # a RayCluster has no scale subresource
-  {{- else }}
-  maxUnavailable: {{ .values.disruptions }}
-  {{- end }}
-  unhealthyPodEvictionPolicy: AlwaysAllow
-  selector:
-    matchLabels: {{- include "paceline.selector" . | nindent 6 }}
+{{ include "paceline.disruptionBudget" . }}
 {{- include "paceline.scaling.check" . }}
 {{- if eq $scaling.owner "hpa" }}
 ---

@@ -12,8 +12,13 @@
     {{- $names = concat $names (list . (($config.hidden).target | default (and $.values.drafter.checkpoint $.values.model))) -}}
   {{- end -}}
 {{- end -}}
+{{ include "paceline.models.real" $names }}
+{{- end }}
+
+{{/* Those of a list of names that have files, as a JSON list. */}}
+{{- define "paceline.models.real" -}}
 {{- $real := list -}}
-{{- range compact $names | uniq }}{{ if not (regexMatch "^fake(:|$)" .) }}{{ $real = append $real . }}{{ end }}{{ end -}}
+{{- range compact . | uniq }}{{ if not (regexMatch "^fake(:|$)" .) }}{{ $real = append $real . }}{{ end }}{{ end -}}
 {{ toJson $real }}
 {{- end }}
 

@@ -40,8 +40,21 @@ tls.secretPrefix: tls.mode is none
 {{- if ne $values.redis.mode "external" }}
 redis.urlSecret: redis.mode is not external
 {{- end }}
-{{- if ne $values.redis.mode "trial" }}
-redis.image redis.memoryMib: redis.mode is not trial
+{{- $stateMode := include "paceline.state.mode" . }}
+{{- $scheduling := list "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" "priorityClassName" }}
+{{- if not (include "paceline.cache.isBundled" .) }}
+redis.memoryMib redis.{{ join " redis." $scheduling }}: redis.mode is not bundled
+{{- if ne $stateMode "bundled" }}
+redis.image: neither redis.mode nor state.mode is bundled
+{{- end }}
+{{- end }}
+{{- if ne $stateMode "external" }}
+state.urlSecret: state.mode is not external
+{{- else if hasKey ($values.router.config | default dict) "state_redis" }}
+state.urlSecret: router.config.state_redis overrides it
+{{- end }}
+{{- if ne $stateMode "bundled" }}
+state.memoryMib state.gib state.storageClass state.disruptions state.{{ join " state." $scheduling }}: state.mode is not bundled
 {{- end }}
 {{- if not $values.blobs.gib }}
 blobs: blobs.gib is 0
@@ -57,7 +70,7 @@ ingress: ingress.host is empty
 {{- if not $values.networkPolicy.enabled }}
 networkPolicy.clients networkPolicy.scrapers: networkPolicy.enabled is false
 {{- end }}
-{{- range $name := list "router" "autoscaler" "learn" }}
+{{- range $name := list "router" "autoscaler" "learn" "redis" "state" }}
 {{- include "paceline.unused.unknownFields" (list (printf "%s." $name) (get $values $name | default dict)) }}
 {{- end }}
 {{- include "paceline.unused.routerRules" . }}

@@ -76,7 +76,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
           ports:
             - {name: admin, containerPort: 9001}
-          livenessProbe: {httpGet: {path: /healthz, port: 9001}, timeoutSeconds: 5, failureThreshold: 10}
+          startupProbe: {httpGet: {path: /healthz, port: 9001}, timeoutSeconds: 5, periodSeconds: 2, failureThreshold: 150}
+          livenessProbe: {httpGet: {path: /healthz, port: 9001}, timeoutSeconds: 5, {{ include "paceline.livenessTiming" . }}}
           readinessProbe: {httpGet: {path: /healthz, port: 9001}, timeoutSeconds: 5}
           volumeMounts:
             - {name: config, mountPath: /etc/paceline/config, readOnly: true}
@@ -97,13 +98,6 @@ kind: ConfigMap
 {{ include "paceline.metadata" . }}
 data:
   config.yaml: | {{- nindent 4 $config }}
----
-apiVersion: v1
-kind: Service  # resolves to the ready routers only: the autoscaler assumes that a silent router is as busy as the rest
-{{ include "paceline.metadata" (dict "root" $ "name" (printf "%s-routers" (include "paceline.name" $)) "component" "autoscaler") }}
-spec:
-  clusterIP: None
-  selector: {{- include "paceline.selector" (dict "root" $ "component" "router") | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service  # resolves to all replicas, so that routers find the leader for `paceline status`

@@ -19,6 +19,7 @@ spec:
         - name: jaeger
           image: {{ .values.image }}
           {{- include "paceline.confined" . | nindent 10 }}
+          terminationMessagePolicy: FallbackToLogsOnError
           args: [--config, /etc/jaeger/config.yaml]
           volumeMounts:
             - {name: config, mountPath: /etc/jaeger, readOnly: true}

@@ -39,10 +39,11 @@ volumeMounts:
     spec:
       {{- include "paceline.pod" . | nindent 6 }}
       serviceAccountName: {{ include "paceline.name" $ }}
-      {{- if .values.models.fetch }}
+      {{- $fetched := list (.config.draft_model | default .config.engine.model) | include "paceline.models.real" | fromJsonArray }}
+      {{- if and .values.models.fetch $fetched }}
       initContainers:
         - name: fetch
-          command: [paceline, models, fetch, {{ .config.draft_model | default .config.engine.model | quote }}]
+          command: [paceline, models, fetch, {{ first $fetched | quote }}]
           resources: {{ toJson .values.resources }}
           {{- include "paceline.learner.container" . | nindent 10 }}
       {{- end }}

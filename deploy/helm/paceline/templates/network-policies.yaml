@@ -14,7 +14,11 @@ verifier:
 draft:
   - {from: [{{ $routers }}, {{ include "paceline.peer" (list . "verifier") }}], ports: [{port: 9000}]}
   - {from: {{ $scrapers }}, ports: [{port: 9001}]}
-{{- if eq .Values.redis.mode "trial" }}
+{{- if eq (include "paceline.state.mode" .) "bundled" }}
+state:
+  - {from: [{{ $routers }}], ports: [{port: 6379}]}
+{{- end }}
+{{- if include "paceline.cache.isBundled" . }}
 redis:
   - {from: [{{ $release }}], ports: [{port: 6379}]}
 {{- end }}
@@ -32,6 +36,7 @@ router:
   - {from: {{ toJson $policy.clients }}, ports: [{port: 8000}, {port: 9000}]}
   - {from: {{ $scrapers }}, ports: [{port: 8000}]}
   - {from: [{{ include "paceline.peer" (list . "test") }}], ports: [{port: 8000}]}
+  - {from: [{{ $routers }}], ports: [{port: 9002}]}
 {{- if eq .Values.router.mode "rayservice" }}
   - {from: [{{ $routers }}, {{ include "paceline.peer" (list . "ray-head") }}]}
 ray-head:

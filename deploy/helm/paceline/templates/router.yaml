@@ -5,12 +5,15 @@ http_port: 8000
 grpc_host: "::"
 grpc_port: 9000
 api_keys_file: /etc/paceline/secrets/api-keys.yaml
-start_timeout_s: 86400  # stay unready until a verifier is up, since restarting would not help
+start_timeout_s: 86400  # answer 503 until a verifier is up, since restarting would not help
 {{- if eq .root.Values.registry "kubernetes" }}
 registry: {selector: {{ include "paceline.components" (list .root "verifier,draft") | quote }}}
 {{- end }}
 {{- if ne .root.Values.redis.mode "none" }}
 affinity_redis: ${REDIS_URL}
+{{- end }}
+{{- if not (or (eq (include "paceline.state.mode" .root) "none") (include "paceline.state.hasOlderRouters" .root)) }}
+state_redis: ${STATE_REDIS_URL}
 {{- end }}
 {{- if .values.auditClaim }}
 audit: {folder: /audit/log, anchors: {{ empty .values.auditAnchorsClaim | ternary "/audit/anchors" "/anchors/heads" }}}
@@ -47,11 +50,30 @@ ingress_tls: {cert_file: /etc/paceline/ingress/tls.crt, key_file: /etc/paceline/
 {{- end }}
 {{- end }}
 
+{{/*
+The routers' values as JSON, with a preference for different nodes and zones unless they state their own. Takes their unit.
+The scheduler ignores both spread constraints on a node without a zone label, hence the anti-affinity.
+*/}}
+{{- define "paceline.router.spread" -}}
+{{- $values := include "paceline.audit.colocated" . | fromJson -}}
+{{- if not (or $values.topologySpreadConstraints ($values.affinity).podAntiAffinity (eq .accessMode "ReadWriteOnce")) -}}
+  {{- $constraints := list -}}
+  {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" -}}
+    {{- $constraint := dict "topologyKey" . "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" "matchLabelKeys" (list "pod-template-hash") -}}
+    {{- $constraints = append $constraints $constraint -}}
+  {{- end -}}
+  {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "paceline.selector" . | fromYaml)) -}}
+  {{- $apart := dict "preferredDuringSchedulingIgnoredDuringExecution" (list (dict "weight" 100 "podAffinityTerm" $term)) -}}
+  {{- $_ := mergeOverwrite $values (dict "topologySpreadConstraints" $constraints "affinity" (dict "podAntiAffinity" $apart)) -}}
+{{- end -}}
+{{ toJson $values }}
+{{- end }}
+
 {{/* A router's pod spec. Ends inside the container, so that the caller can append fields. */}}
 {{- define "paceline.router.pod" -}}
 {{- $grace := include "paceline.grace" . -}}
 {{- range include "paceline.pools" .root | fromJsonArray }}{{ $grace = max $grace (include "paceline.grace" .) }}{{ end -}}
-{{ include "paceline.pod" (dict "root" .root "component" .component "values" (include "paceline.audit.colocated" . | fromJson)) }}
+{{ include "paceline.pod" (dict "root" .root "component" .component "values" (include "paceline.router.spread" . | fromJson)) }}
 serviceAccountName: {{ .name }}
 terminationGracePeriodSeconds: {{ $grace }}  # never less than a worker's
 volumes:
@@ -89,10 +111,12 @@ containers:
     env:
       {{- /* Not in the ConfigMap, where an unknown key would keep the pods of an older image from restarting. */}}
       - {name: PACELINE_BUDGET_NAMESPACE, value: {{ dig "registry" "name" (printf "%s.%s" .root.Release.Namespace .root.Release.Name) .config | quote }}}
+      - {name: PACELINE_PEERS_HOST, value: {{ .name }}s}
       {{- if eq .values.mode "rayservice" }}
       # Otherwise Ray kills the node 30 s after SIGTERM, even if its router is still draining.
       - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: {{ add .values.drainSeconds 10 | quote }}}
       {{- end }}
+      {{- include "paceline.state.env" .root | trim | nindent 6 }}
       {{- include "paceline.env" . | nindent 6 }}
     volumeMounts:
       - {name: shm, mountPath: /dev/shm}
@@ -142,9 +166,7 @@ containers:
 {{- if ($.Values.learn).enabled }}{{ include "paceline.learn.mount" . }}{{ end }}
 {{- $_ = set . "rules" (include "paceline.router.rules" $ | fromYamlArray) }}
 {{- $_ = set . "config" (mergeOverwrite (include "paceline.router.config" . | fromYaml) .values.config) }}
-{{- if and .config.shared_rate_limits (not (or .config.affinity_redis (dig "registry" "redis" "" .config))) }}
-{{- fail "redis.mode: expected trial or external, as router.config.shared_rate_limits is set; got none" }}
-{{- end }}
+{{- include "paceline.state.check" . }}
 {{- if eq .values.mode "deployment" }}
 {{ include "paceline.deployment" . }}
     spec:
@@ -242,6 +264,13 @@ spec:
   ports:
     - {name: http, port: 8000, targetPort: http, appProtocol: {{ empty .values.tlsSecret | ternary "http" "https" }}}
     - {name: grpc, port: 9000, targetPort: grpc, appProtocol: {{ empty .values.tlsSecret | ternary "kubernetes.io/h2c" "https" }}}
+---
+apiVersion: v1
+kind: Service  # resolves to the ready routers only, for their peers and the autoscaler, to which a silent one is busy
+{{ include "paceline.metadata" (dict "root" $ "name" (printf "%ss" .name) "component" "router-peers") }}
+spec:
+  clusterIP: None
+  selector: {{- include "paceline.selector" . | nindent 4 }}
 ---
 {{ include "paceline.account" . }}
 ---

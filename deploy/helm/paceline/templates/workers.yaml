@@ -113,7 +113,7 @@ storageClassName: {{ quote . }}
       terminationGracePeriodSeconds: {{ include "paceline.grace" . }}
       {{- $device := empty .values.device | ternary dict (dict "limits" (dict .values.device (toString .devices))) }}
       {{- $resources := merge $device .values.resources }}
-      {{- $fetched := list (.config.engine).model (.config.hidden).target | compact }}
+      {{- $fetched := list (.config.engine).model (.config.hidden).target | include "paceline.models.real" | fromJsonArray }}
       {{- if .plan }}
       initContainers:
         - name: plan
@@ -121,7 +121,6 @@ storageClassName: {{ quote . }}
             --plan, /etc/paceline/config/plan.yaml, --output, /etc/paceline/planned/config.yaml,
             --limit-mib, {{ include "paceline.mib" ($resources.limits).memory | quote }}]
           resources: {{ toJson $resources }}  # the worker's container then gets the same devices
-          terminationMessagePolicy: FallbackToLogsOnError
           {{- include "paceline.worker.container" . | nindent 10 }}
       {{- else if and .values.models.fetch $fetched }}
       initContainers:

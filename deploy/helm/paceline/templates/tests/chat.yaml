@@ -2,7 +2,10 @@
 apiVersion: v1
 kind: Pod
 {{ include "paceline.metadata" . }}
-  annotations: {helm.sh/hook: test, helm.sh/hook-delete-policy: before-hook-creation}
+  annotations:
+    helm.sh/hook: test
+    {{- /* Uninstalling leaves hooks behind. But an older Helm deletes the pod before `helm test --logs` reads it. */}}
+    helm.sh/hook-delete-policy: before-hook-creation{{ if semverCompare ">=4.2.0-0" $.Capabilities.HelmVersion.Version }},hook-succeeded,hook-failed{{ end }}
 spec:
   {{- include "paceline.pod" . | nindent 2 }}
   serviceAccountName: {{ include "paceline.name" $ }}
