@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from paceline.redis_client.client import CHECK_INTERVAL_S, RedisClient
-from paceline.redis_client.local_server import LocalRedisServer, find_program
+from paceline.redis_client.local_server import STATE_OPTIONS, LocalRedisServer, find_program
 from paceline.types.errors import Unavailable
 
 from tests.installed import missing
@@ -31,7 +31,7 @@ async def redis_server(*options: str, max_bytes: int = MAX_BYTES) -> AsyncIterat
 
 def state_server(*options: str, max_bytes: int = MAX_BYTES):
     """A server for `router.state_redis`."""
-    return redis_server("--maxmemory-policy", "noeviction", "--appendonly", "yes", *options, max_bytes=max_bytes)
+    return redis_server(*STATE_OPTIONS, *options, max_bytes=max_bytes)
 
 
 @asynccontextmanager

@@ -14,4 +14,5 @@ applications:
           http_host: ${NODE_IP}
           grpc_host: ${NODE_IP}
           api_keys_file: ${API_KEYS_FILE}
+          state_redis: ${STATE_REDIS_URL}
           registry: {redis: "${REDIS_URL}"}

@@ -13,16 +13,18 @@ from paceline.audit.verification import verify
 from paceline.config.router import RouterConfig
 from paceline.files import completions
 from paceline.router.routes.classifier import read_classifier
+from paceline.router.state_server import state_client
 from paceline.router.tenants.budgets.file_store import SqliteCounters
+from paceline.router.tenants.budgets.former_store import former_stores
 from paceline.router.tenants.budgets.ledger import BudgetLedger
-from paceline.router.tenants.budgets.redis_store import redis_stores
+from paceline.router.tenants.budgets.redis_store import RedisCounters
 from paceline.training.capture.conversations import read_conversations
 from paceline.types.errors import BudgetExceeded
 from paceline.types.requests import Budget
 
 from tests.compat.autoscaler_state import autoscaler_with
 from tests.compat.record_http import key_paths, merge_keys
-from tests.redis_servers import redis_client, redis_server, run_command
+from tests.redis_servers import redis_client, redis_server, run_command, state_server
 from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.cli.test_cli_eval_gate import Cluster
 from tests.unit.provenance.kit import run
@@ -74,9 +76,14 @@ async def test_budget_usage(unit, spent, period, host):
 async def test_budget_usage_in_redis_is_shared_with_old_routers_and_outlives_their_token(monkeypatch):
     key = "paceline-budgets:b71c221796d7465a:acme:2026-12"  # the prefix is what the release computed for this token
     monkeypatch.setenv("PACELINE_CLUSTER_TOKEN", "the-token-of-the-release")
-    async with redis_server() as redis, redis_client(redis.url) as old:
-        config = RouterConfig(affinity_redis=redis.url, budget_timeout_s=PATIENCE_S)
-        upgraded = BudgetLedger(redis_stores(config), lambda: EXPECTED["time"])
+    async with redis_server() as redis, redis_client(redis.url) as old, state_server() as state:
+        config = RouterConfig(affinity_redis=redis.url, state_redis=state.url, budget_timeout_s=PATIENCE_S)
+
+        def ledger():
+            home = RedisCounters(state_client(config, "budgets", PATIENCE_S), "default")
+            return BudgetLedger([home, *former_stores(config)], lambda: EXPECTED["time"])
+
+        upgraded = ledger()
         for total in ("10", "30"):
             await run_command(old, "ZADD", key, "GT", total, "tokens 0123456789ab")
             upgraded.charge("acme", tokens=2, responses=0)
@@ -84,7 +91,7 @@ async def test_budget_usage_in_redis_is_shared_with_old_routers_and_outlives_the
         assert await run_command(old, "ZCOUNT", key, "4", "4") == 1
         await upgraded.close()
         monkeypatch.setenv("PACELINE_CLUSTER_TOKEN", "a-token-that-came-later")
-        rotated = BudgetLedger(redis_stores(config), lambda: EXPECTED["time"])
+        rotated = ledger()
         await rotated.sync("acme")
         await rotated.close()
     assert rotated.remaining("acme", Budget("tokens", "month", 100)) == 66

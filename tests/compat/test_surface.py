@@ -22,6 +22,7 @@ from tools.compat.record import SourceTree, class_members
 
 ROOT = Path(__file__).parents[2]
 RELEASES = {path.stem: json.loads(path.read_text()) for path in sorted(Path(__file__).parent.glob("surface/*.json"))}
+REMOVED_KEYS = [("router", "shared_rate_limits"), ("router", "response_store.shared")]
 
 # The tests of each alias table check the warnings.
 pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated")
@@ -134,7 +135,13 @@ def load_once(tmp_path_factory):
 
 def test_config_keys_load(release, load_once):
     keys = release["config_keys"]
-    assert_all_work(lambda service, key: load_once(service, key, json.dumps(keys[service][key])), keys)
+    kept = {service: [key for key in names if (service, key) not in REMOVED_KEYS] for service, names in keys.items()}
+    assert_all_work(lambda service, key: load_once(service, key, json.dumps(keys[service][key])), kept)
+
+
+@pytest.mark.parametrize(("service", "key"), REMOVED_KEYS)
+def test_a_removed_key_has_an_upgrade_step(service, key):
+    assert f"`{service}.{key}`" in (ROOT / "CHANGELOG.md").read_text()
 
 
 @pytest.mark.parametrize("section", ["environment_variables", "routes", "telemetry_names", "helm_values", "extras"])

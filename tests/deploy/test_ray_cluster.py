@@ -15,6 +15,7 @@ from paceline_client import AsyncClient
 
 from tests.deploy.helm import DEPLOY
 from tests.deploy.pods import Pod
+from tests.redis_servers import state_server
 from tests.unit.router.ingress_kit import counting_verifier
 from tests.waiting import PATIENCE_S, until, until_blocking
 
@@ -27,7 +28,13 @@ RAY_ENV |= {"RAY_SERVE_REPLICA_AUTOSCALING_METRIC_PUSH_INTERVAL_S": "1"}
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[None]:
+async def state_url():
+    async with state_server() as server:
+        yield server.url
+
+
+@pytest.fixture
+def nodes(tmp_path: Path, state_url: str) -> Iterator[None]:
     (tmp_path / "keys").write_text(f"{KEY}: somebody")
     with ExitStack() as stack:
         short_dir = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))  # for socket paths
@@ -41,6 +48,7 @@ def nodes(tmp_path: Path) -> Iterator[None]:
                 "NODE_IP": host,
                 "API_KEYS_FILE": str(tmp_path / "keys"),
                 "REDIS_URL": "",
+                "STATE_REDIS_URL": state_url,
                 "PYTHONUNBUFFERED": "1",
             }
             node.start(f"ray start {role} {options} {ports} --node-ip-address={host}".split(), RAY_ENV | node_env)

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from paceline.local.cluster import ClusterSpec
+from paceline.redis_client.local_server import STATE_OPTIONS
 from paceline_client import AsyncClient
 
 from bench.lib.ports import free_port
@@ -34,7 +35,7 @@ MODEL = "fake:eos=0"
 KEY = "a-key-for-requests-and-metrics"
 SCRAPE_LABELS = {"namespace": "prod", "app_kubernetes_io_instance": "chat"}
 REDIS_USES = {
-    *("affinity", "budgets", "cache", "continuations", "guardrails"),
+    *("affinity", "budgets", "cache", "carry-over", "continuations", "guardrails"),
     *("rate limits", "receipts", "registry", "routes"),
 }
 
@@ -42,7 +43,7 @@ REDIS_USES = {
 @dataclass
 class Fleet:
     client: AsyncClient
-    redis: Node
+    redis_nodes: tuple[Node, Node]  # the cache's and the state's
     kube: KubeApi
     autoscaler: asyncio.subprocess.Process
     prometheus: Prometheus
@@ -56,7 +57,7 @@ def quick_rules() -> list[dict[str, Any]]:
     return [*rules, rejected | {"alert": "AnyDraftsRejected", "expr": without_exemption}]
 
 
-def spec_with_every_use_of_redis(folder: Path, url: str) -> ClusterSpec:
+def spec_with_every_use_of_redis(folder: Path, url: str, state_url: str) -> ClusterSpec:
     files = {
         "api_keys": {KEY: {"tenant": "acme", "admin": True, "tokens_per_day": 10**9, "requests_per_minute": 10**6}},
         "routes": {"version": "1", "routes": {"assistant": {"model": MODEL}}},
@@ -71,7 +72,7 @@ def spec_with_every_use_of_redis(folder: Path, url: str) -> ClusterSpec:
         *PATIENT,
         *(f"router.{name}_file={folder / name}" for name in files),
         *(f"router.{name}_state_folder={folder / name}-state" for name in ("budget", "routes", "guardrails")),
-        "router.shared_rate_limits=true",
+        f"router.state_redis={state_url}",
         "router.target_ttft_ms=60000",
         f"router.affinity_redis={url}",
         f"verifier.cache.redis={url}",
@@ -114,7 +115,9 @@ async def fleet(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Fleet
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         (redis,) = await enter(nodes_at(free_endpoints(1)))
-        hosted = stack.enter_context(hosted_cluster(spec_with_every_use_of_redis(folder, redis.server.url)))
+        (state,) = await enter(nodes_at(free_endpoints(1), *STATE_OPTIONS))
+        spec = spec_with_every_use_of_redis(folder, redis.server.url, state.server.url)
+        hosted = stack.enter_context(hosted_cluster(spec))
         addresses = metrics_addresses(hosted) | {"autoscaler": f"127.0.0.1:{port}"}
         kube = await enter(kube_api(folder))
         resize(kube, 1)
@@ -122,15 +125,17 @@ async def fleet(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Fleet
         server = prometheus_server(folder, addresses, rules=quick_rules(), labels=SCRAPE_LABELS, token=KEY)
         client = await enter(AsyncClient(hosted.address, api_key=KEY))
         await client.generate(PROMPT * 8, max_tokens=80)  # some clients connect to Redis only when they need it
-        yield Fleet(client, redis, kube, autoscaler, await enter(server))
+        yield Fleet(client, (redis, state), kube, autoscaler, await enter(server))
 
 
 async def test_a_redis_outage_alerts_for_every_use_without_any_traffic(fleet: Fleet) -> None:
     await fleet.prometheus.until_firing("PacelineRedisUnavailable", "use", set())
-    await fleet.redis.fail(Fault.KILLED)
+    for node in fleet.redis_nodes:
+        await node.fail(Fault.KILLED)
     await fleet.prometheus.until_firing("PacelineRedisUnavailable", "use", REDIS_USES)
     assert (await fleet.client.generate(PROMPT, max_tokens=4)).tokens
-    await fleet.redis.revive()
+    for node in fleet.redis_nodes:
+        await node.revive()
     await fleet.prometheus.until_firing("PacelineRedisUnavailable", "use", set())
 
 

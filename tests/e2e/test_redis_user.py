@@ -12,7 +12,7 @@ from redis.asyncio import Redis
 from bench.lib.machine import ROOT
 from tests.e2e.hosting import PATIENT, log_tails
 from tests.e2e.test_cache import BLOCK_TOKENS, MODEL, PROMPT
-from tests.redis_servers import redis_server
+from tests.redis_servers import redis_server, state_server
 from tests.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.e2e
@@ -36,13 +36,18 @@ def test_the_rule_has_every_command_and_key_prefix_in_the_source():
 
 async def test_a_restricted_user_is_refused_nothing_and_a_hot_prefix_returns(tmp_path):
     (tmp_path / "keys.yaml").write_text(KEYS)
-    async with redis_server("--user", "paceline", *WORDS) as server, Redis.from_url(server.url, protocol=2) as admin:
-        url = server.url.replace("://", "://paceline:PASSWORD@")
+    async with (
+        redis_server("--user", "paceline", *WORDS) as server,
+        state_server("--user", "paceline", *WORDS) as state,
+        Redis.from_url(server.url, protocol=2) as admin,
+        Redis.from_url(state.url, protocol=2) as state_admin,
+    ):
+        url, state_url = (one.url.replace("://", "://paceline:PASSWORD@") for one in (server, state))
         settings = (
             *PATIENT,
             f"cache.redis={url}",
             *(f"{service}.registry.redis={url}" for service in ("router", "verifier", "draft")),
-            "router.shared_rate_limits=true",
+            f"router.state_redis={state_url}",
             f"router.api_keys_file={tmp_path / 'keys.yaml'}",
             f"verifier.cache.redis_budget_ms={1e3 * PATIENCE_S}",
         )
@@ -65,8 +70,9 @@ async def test_a_restricted_user_is_refused_nothing_and_a_hot_prefix_returns(tmp
                 return await is_stored()
 
             await until(is_stored_after_use, "the prefix to be stored", lambda: log_tails(cluster.log_dir))
-            await until(lambda: admin.keys("paceline-budgets:*"), "the usage to be stored")
-            assert {entry["object"] for entry in await admin.acl_log()} <= {"config|get"}
+            await until(lambda: state_admin.keys("paceline-budgets:*"), "the usage to be stored")
+            refused = [*await admin.acl_log(), *await state_admin.acl_log()]
+            assert {entry["object"] for entry in refused} <= {"config|get"}
             await admin.flushall()
             await use()
             await until(is_stored, "the prefix to return after one use", lambda: log_tails(cluster.log_dir))

@@ -6,9 +6,7 @@ An unusable tier is reported once and the cluster runs without it. Each verifier
 import asyncio
 import os
 import shutil
-import time
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +15,8 @@ from pydantic import Field
 from paceline.config.base import StrictConfig
 from paceline.engine.loader.cache_folder import cache_root
 from paceline.local.child import ChildState, Observer, Restart
-from paceline.local.run_folder import CHECK_INTERVAL_S
+from paceline.local.managed_redis import ManagedRedis
 from paceline.redis_client.local_server import LocalRedisServer, find_program
-from paceline.runtime.machine.folders import restore_private_folder
 from paceline.types.errors import InvalidRequest, Unavailable
 
 NAME = "cache"
@@ -74,8 +71,8 @@ class SharedCache:
         self._restart = restart
         self._observe = observe
         self._folder_bytes = 0  # 0 means that no folder is used
-        self._server: LocalRedisServer | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._server: ManagedRedis | None = None
+        self._check: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Return once the locations are known. The server is launched or checked in the background."""
@@ -92,12 +89,12 @@ class SharedCache:
             except Unavailable as error:
                 self._warn(f"continuing without Redis: {error}")
                 return
-            self._server = LocalRedisServer(program, max_bytes=section.redis_bytes, free_cpus=self._free_cpus)
-            self.redis_url = self._server.url
-            self._task = asyncio.create_task(self._supervise(self._server), name=NAME)
+            server = LocalRedisServer(program, max_bytes=section.redis_bytes, free_cpus=self._free_cpus)
+            self._server = ManagedRedis(NAME, server, self._restart, self._observe)
+            self.redis_url = server.url
         elif section.redis:
             self.redis_url = section.redis
-            self._task = asyncio.create_task(self._check_external(section.redis), name=NAME)
+            self._check = asyncio.create_task(self._check_external(section.redis), name=NAME)
 
     def defaults(self, service: str) -> Mapping[str, Any]:
         """Return the settings that point a service at these tiers."""
@@ -110,55 +107,23 @@ class SharedCache:
 
     def prepare_to_stop(self) -> None:
         """End restarts."""
-        if self._task is not None:
-            self._task.cancel()
+        if self._check is not None:
+            self._check.cancel()
+        if self._server is not None:
+            self._server.prepare_to_stop()
 
     async def stop(self) -> None:
         self.prepare_to_stop()
-        if self._task is not None:
-            await asyncio.gather(self._task, return_exceptions=True)
+        if self._check is not None:
+            await asyncio.gather(self._check, return_exceptions=True)
         if self._server is not None:
             await self._server.stop()
             self._server = None
-            self._observe(NAME, ChildState.STOPPED, "")
 
     def kill_now(self) -> None:
         self.prepare_to_stop()
         if self._server is not None:
             self._server.kill_now()
-
-    async def _supervise(self, server: LocalRedisServer) -> None:
-        """Launch the managed server, and restart it under the same policy as the workers."""
-        socket = Path(server.url.removeprefix("unix://"))
-        num_restarts = 0
-        while True:
-            self._observe(NAME, ChildState.STARTING, "")
-            started_at = time.monotonic()
-            try:
-                restore_private_folder(socket.parent)
-                await server.launch()
-                self._observe(NAME, ChildState.READY, server.url)
-                reason = await self._wait_until_lost(server, socket)
-            except (Unavailable, OSError) as error:
-                reason = " ".join(str(error).split())
-            num_restarts = 0 if time.monotonic() - started_at >= self._restart.healthy_s else num_restarts
-            if num_restarts >= self._restart.limit:
-                self._observe(NAME, ChildState.FAILED, reason)
-                return
-            self._observe(NAME, ChildState.RESTARTING, reason)
-            await asyncio.sleep(self._restart.pause_s(num_restarts))
-            num_restarts += 1
-
-    async def _wait_until_lost(self, server: LocalRedisServer, socket: Path) -> str:
-        """A server without its socket file accepts no new worker, so it is ended if it can be restarted."""
-        while await asyncio.to_thread(os.path.exists, socket) or not self._restart.limit:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_INTERVAL_S):
-                    await server.ended()
-                return "the server exited"
-        server.kill_now()
-        await server.ended()
-        return "its socket was deleted"
 
     async def _check_external(self, url: str) -> None:
         """Report an external server's problems. Workers retry on their own, so they notice when it recovers."""

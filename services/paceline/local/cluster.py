@@ -23,10 +23,12 @@ from paceline.local.api_keys import keys_file_text
 from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec, StartFailed
 from paceline.local.drafter_trial import SPEED_VERDICTS, is_too_slow, wait_for_verdicts
+from paceline.local.managed_redis import ManagedRedis
 from paceline.local.orphans import reap_orphans
 from paceline.local.planner import ClusterPlanner, Trial
 from paceline.local.run_folder import API_KEYS_FILE, RunFolder
 from paceline.local.spec import ClusterSpec, Configurations
+from paceline.local.state_server import needs_state_server, start_state_server
 from paceline.local.supervisor import Supervisor
 from paceline.runtime.machine.ports import is_everywhere, require_free
 from paceline.runtime.programs.command import Progress
@@ -62,6 +64,7 @@ class LocalWorkers:
         self._observe = observe
         self._changed = asyncio.Event()
         self._cache: SharedCache | None = None
+        self._state: ManagedRedis | None = None
         self._supervisor = Supervisor(self.log_dir, observe=self._on_change, grace_s=spec.stop_grace_s)
         self._any_failed = False
         self._tasks: list[asyncio.Task[None]] = []
@@ -108,8 +111,7 @@ class LocalWorkers:
             if not (is_verifier and await asyncio.to_thread(self._planner.drop_drafter, failure)):
                 raise
             self._supervisor.children.clear()  # it has stopped them
-            if self._cache is not None:
-                await self._cache.stop()
+            await self._stop_servers()
             await self._start_with_or_without_drafter()
 
     def prepare_to_stop(self) -> None:
@@ -118,24 +120,32 @@ class LocalWorkers:
         for task in self._tasks:
             task.cancel()
         self._supervisor.prepare_to_stop()
-        if self._cache is not None:
-            self._cache.prepare_to_stop()
+        for server in self._servers:
+            server.prepare_to_stop()
 
     async def stop(self) -> None:
         """Stop the router, then the draft workers, then the verifiers."""
         self.prepare_to_stop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._supervisor.stop()
-        if self._cache is not None:
-            await self._cache.stop()
+        await self._stop_servers()
         self._folder.close(keep=self._any_failed)
+
+    @property
+    def _servers(self) -> list[SharedCache | ManagedRedis]:
+        return [server for server in (self._cache, self._state) if server is not None]
+
+    async def _stop_servers(self) -> None:
+        for server in self._servers:
+            await server.stop()
+        self._state = None
 
     def kill_now(self) -> None:
         """Send SIGKILL to every process without waiting. The logs are kept."""
         self._any_failed = True
         self._supervisor.kill_now()
-        if self._cache is not None:
-            self._cache.kill_now()
+        for server in self._servers:
+            server.kill_now()
 
     async def kill(self, name: str, signum: signal.Signals = signal.SIGKILL) -> None:
         """Kill one process and wait for it to exit.
@@ -152,6 +162,8 @@ class LocalWorkers:
             for task in self._tasks:
                 if task.done() and not task.cancelled() and task.exception() is not None:
                     return f"the {task.get_name()} failed: {task.exception()!r}"
+            if self._state is not None and self._state.failure:
+                return f"the routers' state server will not be restarted: {self._state.failure}"
             down = {name for name, info in self.processes.items() if info.state is ChildState.FAILED}
             pools = [{name for name in self.processes if name.startswith(kind)} for kind in ("router", "verifier")]
             for pool in pools:
@@ -211,6 +223,11 @@ class LocalWorkers:
         return "" if self._cache is None else self._cache.redis_url
 
     @property
+    def state_redis_url(self) -> str:
+        """The URL of the state server that this cluster has started, or an empty string if it needs none."""
+        return "" if self._state is None else self._state.url
+
+    @property
     def verifiers(self) -> tuple[str, ...]:
         return self._addresses("verifier")
 
@@ -266,6 +283,8 @@ class LocalWorkers:
         """Return the settings that a service gets unless the user has given others."""
         cache_defaults = {} if self._cache is None else self._cache.defaults(service)
         defaults = {trust.FIELD: self.cluster_token_file, **cache_defaults, **self._planner.memory.get(service, {})}
+        if service == "router":
+            defaults["state_redis"] = self.state_redis_url
         return ({} if service == "learner" else defaults) | self._planner.learning.get(service, {})
 
     def _worker_spec(self, name: str) -> ProcessSpec:
@@ -328,6 +347,8 @@ class LocalCluster(LocalWorkers):
         self._metrics_token_file = config.metrics_token_file
         if self._reads_metrics and not config.metrics_token_file:
             self._metrics_token_file = self._create_token_file("metrics-token")
+        if needs_state_server(config):
+            self._state = await start_state_server(self.spec.restart, self._on_change)
         self.router = await self._start_with_router(await self._prepare_workers())
         self.http_url = f"http://{_reachable(self.router.http)}"
         if self._planner.trial and self._reads_metrics:

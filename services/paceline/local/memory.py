@@ -27,6 +27,7 @@ from paceline.engine.kv_cache.plan import KvCosts, context_refused, require_capa
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.loader.footprint import Footprint, footprint
 from paceline.engine.loader.resolver import LocalModel
+from paceline.local import state_server
 from paceline.local.cache import OWN, CacheSection
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.types.errors import InvalidRequest
@@ -223,6 +224,7 @@ def overhead_bytes(spec: ClusterSpec, sizes: Mapping[str, Footprint]) -> int:
         + spec.verifiers * per_verifier
         + spec.drafts * per_draft
         + (cache.redis_bytes if cache.redis == OWN else 0)
+        + (state_server.MAX_BYTES if state_server.needs_state_server(configs.router) else 0)
     )
 
 

@@ -27,7 +27,7 @@ _FIXED_OPTIONS = {"protocol": 2, "decode_responses": False, "driver_info": None}
 
 
 class ServerRejectedError(OSError):
-    """The server is unusable as configured: it rejects the credentials or is too old."""
+    """The server is unusable as configured: it rejects the credentials, is too old, or would evict state."""
 
 
 def error_text(error: Exception) -> str:

@@ -24,7 +24,7 @@ from redis.exceptions import OutOfMemoryError, ResponseError, SlotNotCoveredErro
 from paceline.redis_client.address import Address, ServerRejectedError, as_os_error, error_text
 from paceline.redis_client.availability import enrol
 from paceline.redis_client.bulk import Buffer, BulkConnection, BulkReply
-from paceline.redis_client.discovery import discover
+from paceline.redis_client.discovery import ServerInfo, discover, require_no_eviction
 from paceline.redis_client.locator import Location, PrimaryLocator
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.errors import InvalidRequest, Unavailable
@@ -125,7 +125,7 @@ class RedisClient:
         budget_s: the time limit of one ``execute`` or ``execute_bulk`` call.
         max_pause_s: shortens the interval between attempts to reconnect.
         purpose: the prefix of log lines, and the label ``use`` of the availability gauge.
-        holds_state: whether the server must keep its keys, unlike a cache. It selects the advice that is logged.
+        holds_state: whether the server must keep its keys, unlike a cache. One that evicts is then not used.
     """
 
     def __init__(
@@ -448,9 +448,7 @@ class RedisClient:
             return
         address = location.address
         server = await discover(address, DISCOVERY_TIMEOUT_S)
-        warnings = server.state_warnings if self._holds_state else server.warnings
-        for warning in () if self._redis else warnings:
-            log.warning("%s: %s: %s", self._purpose, address, warning)
+        self._check_configuration(server)
         if server.cluster_seed is not None:
             async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
                 cluster = await server.cluster_seed.cluster_client(self._node_timeout_s)
@@ -465,6 +463,14 @@ class RedisClient:
         elif server.read_only is not None:
             self._refusal = ""
         await self._replace_client(address.standalone_client(self._node_timeout_s), {"": Shard(address)})
+
+    def _check_configuration(self, server: ServerInfo) -> None:
+        """Raise ServerRejectedError if it could lose state. Log lesser problems at the first connection."""
+        if self._holds_state:
+            require_no_eviction(server)
+        if self._redis is None:
+            for warning in server.state_warnings if self._holds_state else server.warnings:
+                log.warning("%s: %s: %s", self._purpose, server.address, warning)
 
     async def _refresh_cluster(self, cluster: RedisCluster) -> None:
         """Reload the slot map, and probe the failed nodes that are still primaries."""

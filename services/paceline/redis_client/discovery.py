@@ -123,6 +123,15 @@ def check_version(info: Mapping[str, str]) -> None:
         )
 
 
+def require_no_eviction(server: ServerInfo) -> None:
+    """Raise ServerRejectedError if the server drops keys when it is full."""
+    if server.eviction_policy:
+        raise ServerRejectedError(
+            f"expected the maxmemory-policy noeviction, got {server.eviction_policy}, "
+            "with which a full server drops conversations and budgets"
+        )
+
+
 def warnings(info: Mapping[str, str], settings: Mapping[str, str], *, private: bool) -> Iterable[str]:
     """Yield the configuration problems of a cache, each with its remedy.
 
@@ -153,8 +162,6 @@ def state_warnings(info: Mapping[str, str], *, private: bool) -> Iterable[str]:
     """As ``warnings``, for a server that must keep its keys."""
     if not info:
         yield "cannot read the server's configuration: set maxmemory-policy to noeviction, and appendonly to yes"
-    if policy := _eviction_policy(info):
-        yield f"maxmemory-policy is {policy}, so a full server drops conversations and budgets: set it to noeviction"
     if info.get("aof_enabled") == "0" and info.get("connected_slaves") == "0":
         yield "a crash of the server loses conversations and budgets: set appendonly to yes, or add a replica"
     if not private:

@@ -15,8 +15,8 @@ from paceline.guardrails.readings import Reading
 from paceline.guardrails.rules import RuleBook, describe_refusal, read_rules, read_webhook
 from paceline.guardrails.state import SavedRules, state_keys
 from paceline.router.rounds.counters import GuardrailStatus
-from paceline.router.shared_state import local_folder, redis_url
-from paceline.router.state_stores import FolderStore, Store, redis_stores
+from paceline.router.shared_state import local_folder
+from paceline.router.state_stores import FolderStore, Store, redis_stores, start_stores
 from paceline.router.webhook import post_alert, webhook_client
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.reloader import Reloader
@@ -38,7 +38,7 @@ _ALERT_LEVELS = dict.fromkeys(("fired", "recovered", "promoted", "rolled_back"),
 
 def check_guardrails(config: RouterConfig) -> None:
     """Raise InvalidRequest if the file is invalid and no earlier version can be in the state folder or in Redis."""
-    if config.guardrails_file and not redis_url(config):
+    if config.guardrails_file and not config.state_redis:
         try:
             read_rules(config.guardrails_file)
         except InvalidRequest:
@@ -78,7 +78,8 @@ class GuardrailMonitor:
         self._loaded_at = 0.0  # when the rules in force were read from a file, by any replica; 0 if there are none
         self._refusal = ""  # why the file is invalid
         self._webhook = ""
-        shared = redis_stores(config, "guardrails") if self._path else []
+        self._config = config
+        shared = self._shared = redis_stores(config, "guardrails") if self._path else []
         self._redis = shared[0] if shared else None
         self._stores: list[Store] = [_folder_store(config), *shared]
         self._stored_keys: dict[Store, set[str]] = {}  # the entries to delete once they leave the rules
@@ -98,8 +99,7 @@ class GuardrailMonitor:
             await self._use_file(await asyncio.to_thread(reloader.load))
         except InvalidRequest as error:
             invalid, self._refusal = error, describe_refusal(error)
-        if self._redis is not None:
-            await self._redis.client.start()
+        await start_stores(self._config, self._shared)
         await self._sync_all()
         if invalid is not None:  # reported only now, to name the restored rules
             await self._refuse(invalid)

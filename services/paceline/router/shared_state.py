@@ -7,15 +7,28 @@ from pathlib import Path
 from paceline.config.router import RouterConfig
 from paceline.engine.loader.cache_folder import cache_root
 from paceline.runtime.rpc.trust import Trust, read_token
+from paceline.types.errors import InvalidRequest
 
-
-def redis_url(config: RouterConfig) -> str:
-    return config.registry.redis or config.affinity_redis
+CARRY_OVER = "carry-over"  # the purpose of a client for ``former_redis_url``
 
 
 def former_redis_url(config: RouterConfig) -> str:
     """Return the server in which routers up to 0.6.0 kept their state, which may evict it."""
     return config.registry.redis or config.affinity_redis
+
+
+def has_former_network_redis(config: RouterConfig) -> bool:
+    """A server on a Unix socket, such as that of `paceline serve`, is taken to belong to this router alone."""
+    url = former_redis_url(config)
+    return bool(url) and not url.startswith("unix:")
+
+
+def state_required(cause: str) -> InvalidRequest:
+    return InvalidRequest(
+        "state_redis",
+        problem=f"{cause}, and several routers need it to share conversations, rate limits and budgets",
+        hint="name a Redis server with the maxmemory-policy noeviction, other than the cache's",
+    )
 
 
 def cluster_trusts(config: RouterConfig) -> list[Trust]:

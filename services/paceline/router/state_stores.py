@@ -12,14 +12,15 @@ from typing import Literal, Protocol
 
 from paceline.config.router import RouterConfig
 from paceline.redis_client.client import Command, RedisClient
-from paceline.router.shared_state import cluster_trusts, redis_url
+from paceline.router.shared_state import CARRY_OVER, cluster_trusts, former_redis_url
+from paceline.router.state_server import state_client
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.rpc.trust import Trust
 
 log = logging.getLogger(__name__)
 
 BUDGET_S = 0.5
-MAX_PAUSE_S = 1.0
+CARRY_OVER_BUDGET_S = 3.0  # saved routes can have megabytes
 CLAIM_TTL_S = 10.0  # longer than replicas take to adopt each other's decisions
 
 Feature = Literal["guardrails", "routes"]
@@ -89,10 +90,24 @@ class FolderStore:
 
 def redis_stores(config: RouterConfig, feature: Feature, *, budget_s: float = BUDGET_S) -> list[RedisStore]:
     """Return the current token's store and any previous token's, which share a client; none without Redis."""
-    if not redis_url(config):
+    if not config.state_redis:
         return []
-    client = RedisClient(redis_url(config), budget_s=budget_s, max_pause_s=MAX_PAUSE_S, purpose=feature)
+    client = state_client(config, feature, budget_s)
     return [RedisStore(client, trust, config.registry.name, feature) for trust in cluster_trusts(config)]
+
+
+async def start_stores(config: RouterConfig, stores: Sequence[RedisStore]) -> None:
+    """Connect the result of ``redis_stores``, and fill each empty store from the server that 0.6.0 used."""
+    if not stores:
+        return
+    await stores[0].client.start()
+    if former_url := former_redis_url(config):
+        former = RedisClient(former_url, budget_s=CARRY_OVER_BUDGET_S, purpose=CARRY_OVER)
+        try:
+            for store in stores:
+                await store.fill_from(former)
+        finally:
+            await former.close()
 
 
 class RedisStore:
@@ -137,6 +152,12 @@ class RedisStore:
         claim = ("SET", key, replica, "NX", "PX", round(1e3 * CLAIM_TTL_S))
         _, owner = await self.client.execute([claim, ("GET", key)])
         return owner in (None, replica.encode())
+
+    async def fill_from(self, other: RedisClient) -> None:
+        """Copy this store's entries from another server, unless it has some already."""
+        if await self.client.execute([("EXISTS", self._hash)]) == [0] and await other.start():
+            (entries,) = await other.execute([("HGETALL", self._hash)])
+            await self.client.execute([("HSET", self._hash, *entry) for entry in (entries or {}).items()])
 
     def _signed(self, key: str, entry: bytes) -> bytes:
         return self._trust.signature(b"%b %b" % (key.encode(), entry)) + b" " + entry

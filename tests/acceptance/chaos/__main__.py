@@ -1,9 +1,9 @@
 """Checks that no response is lost while the processes of a local cluster are killed, paused and drained.
 
 The cluster has two verifiers, two draft workers and two router replicas. Its models are fakes with realistic step
-times. 32 clients each repeat one request, 24 over the SDK and 8 over plain HTTP. Meanwhile processes of every kind get
-SIGKILL, SIGSTOP for 10 s, SIGTERM or a drain: singly, together and in turn. Every response is compared with the one
-that the same client got from the undisturbed cluster.
+times. 32 clients each repeat one request, 24 over the SDK and 8 over plain HTTP. Meanwhile processes of every kind,
+including the Redis server of the routers' state, get SIGKILL, SIGSTOP for 10 s, SIGTERM or a drain: singly, together
+and in turn. Every response is compared with the one that the same client got from the undisturbed cluster.
 
 Bars: no response is lost over the SDK, none differs in any token, and none ends early over HTTP without an error.
 

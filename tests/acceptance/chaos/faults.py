@@ -11,6 +11,8 @@ from functools import partial
 
 import psutil
 from paceline.local.child import ChildState
+from redis.asyncio import Redis
+from redis.exceptions import RedisError
 
 from tests.e2e.hosting import HostedCluster
 from tests.waiting import running, until
@@ -81,6 +83,20 @@ async def every_process(hosted: HostedCluster) -> list[int]:
     return [*(child.pid for pid in pids for child in psutil.Process(pid).children(recursive=True)), *pids]
 
 
+async def state_server(hosted: HostedCluster) -> list[int]:
+    """Select the Redis server of the routers' state."""
+    await until(partial(_state_server_pid, hosted), "the state's Redis to respond", hosted.log_tails)
+    return [await _state_server_pid(hosted)]
+
+
+async def _state_server_pid(hosted: HostedCluster) -> int:
+    """Return 0 while it does not respond."""
+    with suppress(RedisError):
+        async with Redis.from_url(hosted.cluster.state_redis_url, protocol=2) as client:
+            return int((await client.info())["process_id"])
+    return 0
+
+
 def combined(*selectors: SelectPids) -> SelectPids:
     async def select(hosted: HostedCluster) -> list[int]:
         return [pid for selector in selectors for pid in await selector(hosted)]
@@ -137,6 +153,7 @@ async def _wait_until_replaced(hosted: HostedCluster, pids: Collection[int]) -> 
         return all_ready and not any(map(running, pids))
 
     await until(replaced, f"processes {pids} to be replaced", hosted.log_tails)
+    await state_server(hosted)
     await hosted.until_healthy()
 
 
@@ -153,6 +170,9 @@ def all_faults(pause_s: float) -> list[Fault]:
     selectors = {**one_of_each, "the router": all_of("router")}
     return [
         *(Fault(f"{how}: {whom}", selectors[whom], actions[how]) for how in actions for whom in selectors),
+        Fault("kill -9: the state's Redis", state_server, kill),
+        Fault(f"{sigstop}: the state's Redis", state_server, actions[sigstop]),
+        Fault("kill -9: the state's Redis and a router replica", combined(state_server, busiest_replica), kill),
         Fault("kill -9: one of each", combined(*one_of_each.values()), kill),
         Fault("kill -9: all processes", all_of("draft", "verifier", "router"), kill),
         Fault(f"{sigstop}: all verifiers", all_of("verifier"), actions[sigstop]),

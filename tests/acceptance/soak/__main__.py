@@ -114,7 +114,7 @@ async def measure(arguments: Namespace, folder: Path, request_log: TextIO, sampl
         verifier_metrics = await cluster.get(cluster.permanent["verifier"].ready.admin, "/metrics")
         met = await check_overload(cluster, calls)
         await cluster.stop_routers()
-        budgets = read_budgets(cluster.redis.primary)
+        budgets = read_budgets(cluster.state.primary)
     print(f"seed {arguments.seed}; the halves took {minutes}")
     met &= check_responses(traffic.exchanges, arguments.responses)
     growth.print_footprints(start, halfway, end)

@@ -61,9 +61,12 @@ class Cluster:
 
     overloaded_router: Member
 
-    def __init__(self, folder: Path, redis: deployments.Sentinels, http: aiohttp.ClientSession) -> None:
+    def __init__(
+        self, folder: Path, redis: deployments.Sentinels, state: deployments.Sentinels, http: aiohttp.ClientSession
+    ) -> None:
         self.folder = folder
         self.redis = redis
+        self.state = state  # the routers' state, for which the last release has no setting
         self.permanent: dict[str, Member] = {}
         self.replaceable: dict[str, Member] = {}
         self.members: list[Member] = []  # all that ever ran
@@ -84,6 +87,8 @@ class Cluster:
         host = self._new_host()
         machine = self.folder / ("permanent" if permanent else "replaceable")
         config = self._config(role, host, machine)
+        if is_release:
+            config.pop("state_redis", None)
         environment = checkout_environment(self.folder / RELEASE if is_release else ROOT)
         if permanent:
             config = _with_small_tables(role, config)
@@ -167,14 +172,13 @@ class Cluster:
 
     def _config(self, role: str, host: str, machine: Path) -> dict[str, Any]:
         """``machine`` stands for a local disk, so the two routers share their usage only through Redis."""
-        sentinels = ",".join(f"{node.host}:{node.port}" for node in self.redis.sentinels)
-        password = quote(deployments.SENTINEL_PASSWORD)
-        url = f"redis+sentinel://{sentinels}/{deployments.MASTER_NAME}?sentinel_password={password}"
+        url = _url(self.redis)
         config: dict[str, Any] = {"registry": {"redis": url}}
         if role == "router":
             config |= {"grpc_host": host, "grpc_port": 0, "http_host": host, "http_port": 0}
             return config | {
                 "affinity_redis": url,
+                "state_redis": _url(self.state),
                 "drain_timeout_s": ROUTER_DRAIN_S,
                 "api_keys_file": str(self.folder / "keys.yaml"),
                 "budget_state_folder": str(machine / "budgets"),
@@ -188,6 +192,12 @@ class Cluster:
             return config | {"continuation": {"redis": url, "tokens": CONTINUATION_TOKENS}}
         config["step_tokens"] = 4096  # a wave of prompts
         return config | {"cache": {"memory_bytes": MEMORY_TIER_BYTES, "redis": url, "folder": str(machine / "cache")}}
+
+
+def _url(deployment: deployments.Sentinels) -> str:
+    sentinels = ",".join(f"{node.host}:{node.port}" for node in deployment.sentinels)
+    password = quote(deployments.SENTINEL_PASSWORD)
+    return f"redis+sentinel://{sentinels}/{deployments.MASTER_NAME}?sentinel_password={password}"
 
 
 def _with_small_tables(role: str, config: dict[str, Any]) -> dict[str, Any]:
@@ -207,9 +217,10 @@ async def running_cluster(folder: Path, response_cap: int) -> AsyncIterator[Clus
     (folder / "routes.yaml").write_text(json.dumps(overload.ROUTES))
     async with (
         deployments.sentinels(folder, 3) as redis,
+        deployments.sentinels(folder, 3, "--maxmemory-policy", "noeviction") as state,
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http,
     ):
-        cluster = Cluster(folder, redis, http)
+        cluster = Cluster(folder, redis, state, http)
         try:
             await cluster.launch_overloaded_service()
             for role in ROLES:

@@ -14,6 +14,7 @@ from tests.acceptance.chaos.faults import signal_all
 from tests.acceptance.chaos.probes import DEADLINE_S
 from tests.acceptance.soak.cluster import ROLES, Cluster, Member
 from tests.redis_deployments import Fault as RedisFault
+from tests.redis_deployments import Sentinels
 from tests.waiting import running, until
 
 KILL, PAUSE, DRAIN, UPGRADE = "kill -9", "pause", "drain", "upgrade"
@@ -73,9 +74,14 @@ async def inject_when_due(cluster: Cluster, faults: Sequence[Fault], progress: C
 
 
 async def _fail_over(cluster: Cluster, fault: Fault) -> None:
-    redis, kind = cluster.redis, RedisFault(fault.action)
-    await redis.until_settled()
+    """Fail the cache's and the state's servers over at the same time."""
+    both = cluster.redis, cluster.state
+    await asyncio.gather(*(redis.until_settled() for redis in both))
     fault.started_at = time.time()
+    await asyncio.gather(*(_replace_primary(redis, RedisFault(fault.action)) for redis in both))
+
+
+async def _replace_primary(redis: Sentinels, kind: RedisFault) -> None:
     await redis.primary.fail(kind)
     await redis.promote(kind)
     await until(lambda: redis.replica.accepts("SET", "promoted", 1), "the replica to be promoted")

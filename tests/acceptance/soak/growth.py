@@ -81,7 +81,9 @@ class Sampler:
         return settled
 
     def _pool_shortfall(self, process: psutil.Process) -> int:
-        ports = {self._cluster.redis.primary.port, self._cluster.redis.replica.port}
+        ports = {
+            node.port for redis in (self._cluster.redis, self._cluster.state) for node in (redis.primary, redis.replica)
+        }
         count = sum(item.raddr.port in ports for item in process.net_connections("tcp4") if item.raddr)
         self._peak_connections[process.pid] = max(self._peak_connections[process.pid], count)
         return self._peak_connections[process.pid] - count

@@ -143,5 +143,6 @@ async def test_failed_requests_are_recorded_up_to_a_size_limit_and_can_be_replay
 
 def test_the_recorded_configuration_contains_no_secret() -> None:
     secrets = ["registry.redis=unix:///s?password=SECRET", "affinity_redis=redis://:SECRET@x"]
+    secrets.append("state_redis=unix:///s?password=SECRET")
     secrets += ["telemetry={otlp_endpoint: 'https://a:SECRET@x', otlp_headers: {a: SECRET}}"]
     assert "SECRET" not in json.dumps(redacted_config(load(RouterConfig, None, secrets)))

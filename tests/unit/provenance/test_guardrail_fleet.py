@@ -16,7 +16,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed
 
-from tests.redis_servers import redis_client, redis_server, run_command
+from tests.redis_servers import redis_client, run_command, state_server
 from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import DraftScript, ScriptedDraft, ScriptedVerifier
 from tests.waiting import FOREVER_S, until
@@ -37,7 +37,7 @@ def start(tmp_path):
 
     def start(machine, redis="", **files):
         files |= {"guardrails_file": str(tmp_path / "rules"), "guardrails_state_folder": str(tmp_path / machine)}
-        return cluster([ScriptedVerifier()], [ScriptedDraft(DraftScript(wrong_every=1))], affinity_redis=redis, **files)
+        return cluster([ScriptedVerifier()], [ScriptedDraft(DraftScript(wrong_every=1))], state_redis=redis, **files)
 
     return start
 
@@ -64,7 +64,7 @@ def status(router):
 
 
 async def test_a_rule_that_fires_on_one_router_acts_on_the_others_and_on_their_successors(start, write):
-    async with redis_server() as redis, webhook() as (url, alerts), redis_client(redis.url) as client:
+    async with state_server() as redis, webhook() as (url, alerts), redis_client(redis.url) as client:
         write(RULES, webhook=url)
         async with start("a", redis.url) as first, start("b", redis.url) as second:
             assert await num_drafted(first) > 0
@@ -91,7 +91,7 @@ async def test_the_previous_token_carries_a_fired_rule_over_to_a_new_one(start, 
     for path in (old, new):
         path.touch(0o600)
         path.write_text(path.name * 8)
-    async with redis_server() as redis:
+    async with state_server() as redis:
         async with start("a", redis.url, cluster_token_file=str(old)) as router:
             await num_drafted(router)
         for machine, previous, num_fired in (("b", "", 0), ("c", str(old), 1), ("d", "", 1)):
@@ -102,7 +102,7 @@ async def test_the_previous_token_carries_a_fired_rule_over_to_a_new_one(start, 
 
 async def test_a_router_acts_alone_during_a_redis_outage_and_then_fills_the_empty_server(start, write):
     write(RULES)
-    async with redis_server() as redis, start("a", redis.url) as first, start("b", redis.url) as second:
+    async with state_server() as redis, start("a", redis.url) as first, start("b", redis.url) as second:
         redis.kill_now()
         await redis.ended()
         await until(lambda: status(first).unavailable == ("redis",))
@@ -166,8 +166,8 @@ async def test_a_refusal_does_not_quote_the_webhook(rules, tmp_path, write):
 
 
 async def test_redis_entries_need_a_signature_and_one_replica_sends_each_alert():
-    async with redis_server() as redis, redis_client(redis.url) as client:
-        (store,) = redis_stores(RouterConfig(affinity_redis=redis.url), "guardrails")
+    async with state_server() as redis, redis_client(redis.url) as client:
+        (store,) = redis_stores(RouterConfig(state_redis=redis.url), "guardrails")
         await store.client.start()
         await until(lambda: store.write({"good": b"{}"}, ()))
         (key,) = await run_command(client, "KEYS", "*")

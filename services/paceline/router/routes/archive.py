@@ -11,7 +11,7 @@ from paceline.router.routes.classifier import LinearClassifier
 from paceline.router.routes.loading import Routes, load_routes
 from paceline.router.routes.schema import RoutesConfig
 from paceline.router.shared_state import local_folder
-from paceline.router.state_stores import FolderStore, Store, redis_stores
+from paceline.router.state_stores import FolderStore, Store, redis_stores, start_stores
 from paceline.types.errors import InvalidRequest
 
 log = logging.getLogger(__name__)
@@ -36,18 +36,17 @@ class RouteArchive:
 
     def __init__(self, config: RouterConfig) -> None:
         folder = local_folder(config, "routes", configured=config.routes_state_folder, source_file=config.routes_file)
-        shared = redis_stores(config, "routes", budget_s=TIMEOUT_S)
-        self._redis = shared[0] if shared else None
-        self._stores: list[Store] = [FolderStore(folder, "routes"), *shared]
+        self._config = config
+        self._shared = redis_stores(config, "routes", budget_s=TIMEOUT_S)
+        self._stores: list[Store] = [FolderStore(folder, "routes"), *self._shared]
         self._saved: _SavedRoutes | None = None  # the routes in force
 
     async def start(self) -> None:
-        if self._redis is not None:
-            await self._redis.client.start()
+        await start_stores(self._config, self._shared)
 
     async def close(self) -> None:
-        if self._redis is not None:
-            await self._redis.client.close()
+        if self._shared:
+            await self._shared[0].client.close()
 
     async def save(self, routes: Routes) -> None:
         """Replace every store's copy with routes that were just read from the file."""

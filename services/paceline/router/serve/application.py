@@ -18,6 +18,7 @@ from paceline.config.router import RouterConfig
 from paceline.router.serve.assembly import build_replica
 from paceline.router.serve.checks import check_config
 from paceline.router.serve.replica import Replica
+from paceline.router.shared_state import state_required
 from paceline.types.errors import InvalidRequest
 
 TARGET_UTILISATION = 0.6  # of a replica's concurrency slots, or of its one core
@@ -38,6 +39,8 @@ class NodeRouter:
         config = check_config(parse(RouterConfig, expand_env(user_config), source="user_config"))
         if not (config.grpc_port and config.http_port):
             raise InvalidRequest("grpc_port, http_port", expected="fixed, non-zero ports", got=0)
+        if not config.state_redis:
+            raise state_required("a Ray cluster runs a router on each node")
         replica = build_replica(config, config.grpc_port, config.http_port)
         try:
             await replica.start()

@@ -7,14 +7,14 @@ The modules of optional features are slow to import, and Ray starts only after t
 
 import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from paceline.audit.writer import prepare
 from paceline.config.router import RouterConfig
 from paceline.files import output_kinds
 from paceline.files.outputs import check_output
 from paceline.files.paths import expand_path
-from paceline.router.shared_state import cluster_trusts
+from paceline.router.shared_state import cluster_trusts, has_former_network_redis, state_required
 from paceline.router.tenants.auth import load_keys
 from paceline.runtime.machine.ports import host_of
 from paceline.runtime.rpc.certificates import Certificates
@@ -36,6 +36,7 @@ def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning
         from paceline.redis_client.address import Address
 
         Address.parse(registry.redis, "registry.redis")
+    _check_state(config, warn)
     if config.audit.folder:
         prepare(config.audit)
     if config.guardrails_file or config.routes_file:
@@ -45,8 +46,8 @@ def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning
         _check_state_folders(config)
         check_guardrails(config)
         check_routes(config)
-    for warning in filter(None, _warnings(config)):
-        warn(warning)
+    if config.late_refusal_warning:
+        warn(config.late_refusal_warning)
     metrics_token(config)
     Certificates.of(config.ingress_tls, "ingress_tls")
     trust = cluster_trusts(config)[0]
@@ -65,9 +66,18 @@ def _check_state_folders(config: RouterConfig) -> None:
             check_output(option, folder, kind)
 
 
-def _warnings(config: RouterConfig) -> Iterator[str]:
-    yield config.late_refusal_warning
+def _check_state(config: RouterConfig, warn: Callable[[str], None]) -> None:
+    if config.state_redis:
+        from paceline.router.state_server import check_state_server
+
+        check_state_server(config)
+    elif config.replicas > 1:
+        raise state_required(f"replicas is {config.replicas}")
     if load_keys(config).tenants_with_budgets:
         from paceline.router.tenants.storage import durability_warning
 
-        yield durability_warning(config)
+        if warning := durability_warning(config):
+            # A router that discovers its workers or has a remote Redis is replaced routinely, unlike a whole `serve`.
+            if config.registry.selector or has_former_network_redis(config):
+                raise InvalidRequest("api_keys_file", problem=warning)
+            warn(warning)

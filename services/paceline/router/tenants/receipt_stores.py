@@ -1,4 +1,4 @@
-"""Where routers keep receipts until they expire: a local SQLite file and, if there is one, Redis.
+"""Where routers keep receipts until they expire: a local SQLite file and, if there is one, `state_redis`.
 
 If no store has its receipt, a resume is charged as a new request.
 """
@@ -40,7 +40,7 @@ class ReceiptStore(Protocol):
 
 
 class ReplicatedReceipts:
-    """Writes to all stores and reads from the first that has a receipt, since Redis may restart with the routers."""
+    """Writes to all stores and reads from the first that has a receipt, so that one store may be down."""
 
     def __init__(self, *stores: ReceiptStore) -> None:
         self._stores = stores
@@ -62,8 +62,8 @@ class ReplicatedReceipts:
 class RedisReceipts:
     """Keys are digests of random session ids, so clusters that share a server need no namespaces."""
 
-    def __init__(self, url: str, timeout_s: float) -> None:
-        self._client = RedisClient(url, budget_s=timeout_s, purpose="receipts")
+    def __init__(self, client: RedisClient) -> None:
+        self._client = client
 
     async def put(self, receipts: Mapping[str, bytes]) -> None:
         await self._client.start()
@@ -81,6 +81,16 @@ class RedisReceipts:
 
     async def close(self) -> None:
         await self._client.close()
+
+
+class FormerReceipts(RedisReceipts):
+    """Only reads the receipts of routers up to 0.6.0, whose streams are resumed here during an upgrade."""
+
+    async def put(self, receipts: Mapping[str, bytes]) -> None:
+        pass
+
+    async def claim(self, key: str) -> bool | None:
+        return None
 
 
 def _key(key: str) -> bytes:

@@ -51,7 +51,7 @@ class SharedRates:
         for unit, limit, amount, known in charges:
             member, cost_s = f"{unit} {limit}", MINUTE_S / limit
             commands += [
-                ("ZADD", key, "NX", now + known * cost_s, member),  # after an eviction, a new token or a new limit
+                ("ZADD", key, "NX", now + known * cost_s, member),  # after a loss of data, a new token or a new limit
                 ("ZADD", key, "GT", now, member),
                 ("ZINCRBY", key, amount * cost_s, member),
             ]

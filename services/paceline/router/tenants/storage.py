@@ -6,13 +6,22 @@ from pathlib import Path
 from typing import Any
 
 from paceline.config.router import RouterConfig
-from paceline.router.shared_state import local_folder, redis_url
+from paceline.redis_client.client import RedisClient
+from paceline.router.shared_state import CARRY_OVER, former_redis_url, local_folder
+from paceline.router.state_server import state_client
 from paceline.router.tenants.auth import Keys
 from paceline.router.tenants.budgets.file_store import SqliteCounters
+from paceline.router.tenants.budgets.former_store import former_stores
 from paceline.router.tenants.budgets.ledger import BudgetLedger
-from paceline.router.tenants.budgets.redis_store import redis_stores
+from paceline.router.tenants.budgets.redis_store import RedisCounters, budget_namespace
 from paceline.router.tenants.budgets.stores import CounterStore
-from paceline.router.tenants.receipt_stores import ReceiptStore, RedisReceipts, ReplicatedReceipts, SqliteReceipts
+from paceline.router.tenants.receipt_stores import (
+    FormerReceipts,
+    ReceiptStore,
+    RedisReceipts,
+    ReplicatedReceipts,
+    SqliteReceipts,
+)
 from paceline.router.tenants.shared_rates import SharedRates
 from paceline.runtime.machine.mounts import MOUNT_TABLE, mount_of
 from paceline.types.workers import CacheTier
@@ -20,14 +29,14 @@ from paceline.types.workers import CacheTier
 
 def durability_warning(config: RouterConfig, mount_table: Path = MOUNT_TABLE) -> str:
     """Return why budget usage would not outlive this router's container or a reboot, or an empty string."""
-    folder, url = _budget_folder(config), redis_url(config)
+    folder = _budget_folder(config)
     place = mount_of(folder, mount_table).temporary_place
     # A server on a Unix socket, such as that of `paceline serve`, is taken to end with the router.
-    if not place or (url and not url.startswith("unix:")):
+    if not place or (config.state_redis and not config.state_redis.startswith("unix:")):
         return ""
     return (
-        f"budgets will reset when this router is replaced, and other machines count separately: {folder} is {place}; "
-        "use an external Redis (in the Helm chart, redis.mode) or put budget_state_folder on a persistent volume"
+        f"budgets will reset when this router is replaced: {folder} is {place}; "
+        "set state_redis, or put budget_state_folder on a persistent volume"
     )
 
 
@@ -39,19 +48,28 @@ class TenantStorage:
     """Creates no file or connection until a budget or a rate limit needs one."""
 
     def __init__(self, config: RouterConfig, keys: Keys, mount_table: Path = MOUNT_TABLE) -> None:
-        folder = _budget_folder(config)
+        folder, timeout_s = _budget_folder(config), config.budget_timeout_s
         # On a local disk, containers share one file although their host names differ.
         host = "" if mount_of(folder, mount_table).is_local else socket.gethostname()
         self._keys = keys
-        self._file = SqliteCounters(folder, config.budget_timeout_s, host)
-        self.receipts: ReceiptStore = SqliteReceipts(folder, config.budget_timeout_s, host)
-        if url := redis_url(config):
-            self.receipts = ReplicatedReceipts(RedisReceipts(url, config.budget_timeout_s), self.receipts)
+        self._file = SqliteCounters(folder, timeout_s, host)
         self._warning = durability_warning(config, mount_table)
         self._rates = SharedRates(config) if config.state_redis else None
-        stores: list[CounterStore] = [self._file, *(redis_stores(config) if redis_url(config) else ())]
-        self._required = stores[-1].name if config.budget_on_store_error == "refuse" else ""
-        self.ledger = BudgetLedger(stores, tenants=lambda: keys.tenants_with_budgets, required_store=self._required)
+        counters: list[CounterStore] = [self._file]
+        receipts: list[ReceiptStore] = [SqliteReceipts(folder, timeout_s, host)]
+        if config.state_redis:
+            counters.append(RedisCounters(state_client(config, "budgets", timeout_s), budget_namespace(config)))
+            receipts.insert(0, RedisReceipts(state_client(config, "receipts", timeout_s)))
+        if former_url := former_redis_url(config):
+            receipts.append(FormerReceipts(RedisClient(former_url, budget_s=timeout_s, purpose=CARRY_OVER)))
+        self.receipts = ReplicatedReceipts(*receipts)
+        self._required = counters[-1].name if config.budget_on_store_error == "refuse" else ""
+        self.ledger = BudgetLedger(
+            [*counters, *former_stores(config)],
+            tenants=lambda: keys.tenants_with_budgets,
+            required_store=self._required,
+            shared_store=RedisCounters.name,
+        )
 
     async def start(self) -> None:
         self.ledger.start()
@@ -66,7 +84,7 @@ class TenantStorage:
             await self._rates.close()
 
     def redis_states(self) -> list[CacheTier]:
-        return [replace(self._rates.client.state(), name="rate limits")] if self._rates else []
+        return [replace(self._rates.client.state(), name="state")] if self._rates else []
 
     def stats(self) -> dict[str, Any]:
         budgets = {

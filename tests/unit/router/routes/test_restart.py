@@ -11,7 +11,7 @@ from paceline.router.routes.schema import RoutesConfig
 from paceline.router.serve.checks import check_config
 from paceline.types.errors import InvalidRequest
 
-from tests.redis_servers import redis_client, redis_server, run_command
+from tests.redis_servers import redis_client, run_command, state_server
 from tests.unit.router.routes.kit import complete, router, verifiers, write_routes
 from tests.unit.router.routes.test_rules import CLASSIFIED
 from tests.waiting import PATIENCE_S, until
@@ -21,7 +21,7 @@ TYPO = {"modle": "big"}
 
 def settings(folder, machine="a", redis=""):
     files = {"routes_file": str(folder / "routes.yaml"), "routes_state_folder": str(folder / machine)}
-    return files | {"affinity_redis": redis}
+    return files | {"state_redis": redis}
 
 
 def check(*arguments):
@@ -34,7 +34,7 @@ def status(served):
 
 async def test_a_first_start_with_an_invalid_file_fails_with_its_cause(tmp_path):
     write_routes(tmp_path / "routes.yaml", TYPO)
-    async with verifiers() as workers, redis_server() as redis:
+    async with verifiers() as workers, state_server() as redis:
         for url in ("", redis.url):
             with pytest.raises(InvalidRequest, match="modle"):
                 check(tmp_path, "a", url)
@@ -68,7 +68,7 @@ async def test_a_restart_keeps_the_last_valid_routes_and_their_weights_until_the
 
 async def test_other_machines_take_the_newest_routes_from_redis_even_after_it_lost_them(tmp_path):
     path = tmp_path / "routes.yaml"
-    async with verifiers() as workers, redis_server() as redis, redis_client(redis.url) as client:
+    async with verifiers() as workers, state_server() as redis, redis_client(redis.url) as client:
         write_routes(path, {"model": "big"})
         async with router(tmp_path, workers, **settings(tmp_path, "outdated")):
             pass
@@ -85,7 +85,7 @@ async def test_other_machines_take_the_newest_routes_from_redis_even_after_it_lo
 
 async def test_a_plugins_options_stay_out_of_redis(tmp_path):
     secret = RoutesConfig(version="v2", classifiers={"c": {"plugin": "p", "options": {"key": "hunter2"}}})
-    async with redis_server() as redis, redis_client(redis.url) as client:
+    async with state_server() as redis, redis_client(redis.url) as client:
         archive = RouteArchive(RouterConfig(**settings(tmp_path, "a", redis.url)))
         await archive.start()
         for config in (RoutesConfig(version="v1"), secret):

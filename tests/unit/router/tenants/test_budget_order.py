@@ -15,7 +15,7 @@ TOKENS = "tokens 0123456789ab"
 
 
 def shard_of(tenant, period):
-    return initial_shard(key_slot(f"budgets:{tenant}:{period}".encode()))
+    return initial_shard(key_slot(f"paceline-budgets:budgets:{tenant}:{period}".encode()))
 
 
 def tenant_on(day_shard, month_shard):
@@ -33,7 +33,7 @@ async def test_the_month_is_written_before_the_day_and_read_after_it():
         cluster(free_endpoints(NUM_SHARDS)) as shards,
         redis_client(f"redis://127.0.0.1:{shards[0].port}") as client,
     ):
-        store = RedisCounters(client, b"budgets")
+        store = RedisCounters(client, "budgets")
         first = usage(affected, 1) | usage(other, 2)
         assert await store.exchange(first, 0) == first
 

@@ -1,4 +1,4 @@
-"""Budget usage survives new tokens, evictions and corrupt files, in a real Redis and real files."""
+"""Budget usage survives new tokens, lost data and corrupt files, in a real Redis and real files."""
 
 import asyncio
 import socket
@@ -14,9 +14,10 @@ from paceline.router.tenants.budgets.file_store import MERGE_INTERVAL_S, SqliteC
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.storage import TenantStorage
 from paceline.runtime.machine.mounts import MOUNT_TABLE
+from paceline.types.errors import Unavailable
 from paceline.types.requests import Budget, Quota
 
-from tests.redis_servers import redis_client, redis_server, run_command
+from tests.redis_servers import redis_client, run_command, state_server
 from tests.unit.router.routes.kit import complete, router, verifiers
 from tests.waiting import PATIENCE_S, until
 
@@ -31,7 +32,7 @@ async def pod(tmp_path):
     async with AsyncExitStack() as stack:
 
         def open_storage(name, url="", *, keys=KEYS, mounts=MOUNT_TABLE, **settings):
-            settings |= {"affinity_redis": url, "budget_state_folder": str(tmp_path / name)}
+            settings |= {"state_redis": url, "budget_state_folder": str(tmp_path / name)}
             storage = TenantStorage(RouterConfig(budget_timeout_s=PATIENCE_S, **settings), keys, mounts)
             stack.push_async_callback(storage.close)
             return storage
@@ -60,7 +61,7 @@ def mount_table(folder, file_system, root="/"):
 
 async def test_usage_outlives_the_token_and_named_clusters_stay_apart(pod, monkeypatch):
     clusters = [({}, 10), ({}, 20), ({"budget_namespace": "b"}, 10), ({"registry": {"name": "c"}}, 10), ({}, 30)]
-    async with redis_server() as redis:
+    async with state_server() as redis:
         for number, (settings, used) in enumerate(clusters):
             monkeypatch.setenv("PACELINE_CLUSTER_TOKEN", str(number) * 16)
             assert await spend(pod(str(number), redis.url, **settings).ledger, 10) == used
@@ -69,24 +70,27 @@ async def test_usage_outlives_the_token_and_named_clusters_stay_apart(pod, monke
         assert await spend(pod("last", redis.url).ledger) == 10
 
 
-async def test_a_router_restores_the_evicted_usage_of_a_tenant_that_it_never_served(pod):
-    async with redis_server() as redis, redis_client(redis.url) as client:
+async def test_a_router_restores_the_lost_usage_of_a_tenant_that_it_never_served(pod):
+    async with state_server() as redis, redis_client(redis.url) as client:
         await spend(pod("old", redis.url).ledger, 10)
         await (idle := pod("idle", redis.url)).start()
         await until(lambda: idle.ledger.remaining("acme", BUDGET) == 90)
-
-        async def evicted():
-            return await run_command(client, "KEYS", "paceline-budgets:*") == []
-
-        await run_command(client, "CONFIG", "SET", "maxmemory", "1")
-        await until(evicted)
-        await run_command(client, "CONFIG", "SET", "maxmemory", "0")
+        await run_command(client, "FLUSHALL", "SYNC")
         await idle.close()
         assert await spend(pod("new", redis.url).ledger) == 10
 
 
+async def test_a_router_that_has_never_read_a_tenants_usage_grants_no_new_budget(pod):
+    async with state_server() as redis:
+        await spend((running := pod("running", redis.url)).ledger, 10)
+        await redis.stop()
+        await running.ledger.check("acme", [BUDGET])
+        with pytest.raises(Unavailable, match="cannot be checked"):
+            await pod("new", redis.url).ledger.check("acme", [BUDGET])
+
+
 async def test_foreign_members_in_redis_do_not_make_it_unavailable(pod):
-    async with redis_server() as redis, redis_client(redis.url) as client:
+    async with state_server() as redis, redis_client(redis.url) as client:
         await spend(pod("old", redis.url).ledger, 10)
         members = (
             "inf",
@@ -182,9 +186,9 @@ async def test_status_says_if_budgets_cannot_be_kept(pod, tmp_path, *, file_syst
 async def test_an_operator_can_refuse_tenants_with_budgets_while_redis_is_down(tmp_path):
     tenants = {"acme": {"responses_per_month": 2, "requests_per_minute": 3}, "free": {}}
     async with (
-        redis_server() as redis,
+        state_server() as redis,
         verifiers() as workers,
-        router(tmp_path, workers, tenants=tenants, affinity_redis=redis.url, budget_on_store_error="refuse") as served,
+        router(tmp_path, workers, tenants=tenants, state_redis=redis.url, budget_on_store_error="refuse") as served,
     ):
 
         async def is_served(tenant="acme"):

@@ -5,15 +5,15 @@ from contextlib import AsyncExitStack
 from datetime import datetime
 
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.redis_client.client import RedisClient
 from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
-from paceline.router.tenants.budgets.redis_store import redis_stores
+from paceline.router.tenants.budgets.redis_store import RedisCounters
 from paceline.types.errors import BudgetExceeded
 from paceline.types.requests import Budget
 from paceline_client import AsyncClient, OverloadedError
 
-from tests.redis_servers import redis_client, redis_server, run_command
+from tests.redis_servers import redis_client, run_command, state_server
 from tests.unit.router.routes.kit import WITH_FALLBACK, complete, key_of, router, verifiers
 from tests.waiting import PATIENCE_S
 
@@ -32,11 +32,11 @@ async def test_three_routers_and_a_restart_exceed_a_budget_only_by_the_requests_
     limit, used = 40 * TOKENS_PER_REQUEST, 0
     tenants = {"acme": {"tokens_per_month": limit}, "other": {"tokens_per_month": limit}}
     async with verifiers() as workers, AsyncExitStack() as stack:
-        url = (await stack.enter_async_context(redis_server())).url if shared_by == "redis" else ""
+        url = (await stack.enter_async_context(state_server())).url if shared_by == "redis" else ""
 
         async def start(name, exits):
             # With Redis, each router is a new pod that has its own folder.
-            settings = {"affinity_redis": url, "budget_state_folder": str(tmp_path / (name if url else "shared"))}
+            settings = {"state_redis": url, "budget_state_folder": str(tmp_path / (name if url else "shared"))}
             return await exits.enter_async_context(router(tmp_path, workers, WITH_FALLBACK, tenants, **settings))
 
         async def spend(routers, first, max_requests):
@@ -91,9 +91,9 @@ async def test_budgets_reset_at_midnight_utc_and_the_latest_reset_is_reported(tm
 
 
 async def test_a_router_restores_what_redis_lost_including_the_usage_of_a_dead_router():
-    async with redis_server() as server, redis_client(server.url) as client:
-        config = RouterConfig(affinity_redis=server.url, budget_timeout_s=PATIENCE_S)
-        dead, survivor, new = (BudgetLedger(redis_stores(config), lambda: at("2027-01-01T12:00")) for _ in range(3))
+    async with state_server() as server, redis_client(server.url) as client:
+        stores = (RedisCounters(RedisClient(server.url, budget_s=PATIENCE_S), "default") for _ in range(3))
+        dead, survivor, new = (BudgetLedger([store], lambda: at("2027-01-01T12:00")) for store in stores)
         dead.charge("acme", tokens=10, responses=1)
         await dead.sync("acme")
         await dead.close()

@@ -12,7 +12,7 @@ from paceline.router.tenants.rate_limit import MAX_UNPROVEN_RESUMES, RateLimit
 from paceline.types.errors import Overloaded
 from paceline_client import AsyncClient, OverloadedError, RetryPolicy
 
-from tests.redis_servers import redis_server
+from tests.redis_servers import state_server
 from tests.unit.router.router_kit import PROMPT, ask, tokens_of
 from tests.unit.router.router_workers import plain
 from tests.unit.router.routes.kit import key_of, router, verifiers
@@ -123,7 +123,7 @@ async def test_a_spent_key_gets_only_so_many_receipts_checked():
 @pytest.mark.parametrize("in_prefill", [False, True])
 async def test_the_sdk_leaves_a_draining_router_at_once_despite_a_shared_debt(tmp_path, in_prefill):
     prompt, tenants = [97] * 4000, {"acme": {"requests_per_minute": 1, "tokens_per_minute": 10}}
-    async with verifiers() as workers, redis_server() as redis:
+    async with verifiers() as workers, state_server() as redis:
         shared = {"state_redis": redis.url, "rate_limit_timeout_s": 60}
         async with (
             router(tmp_path, workers, tenants=tenants, **shared) as old,

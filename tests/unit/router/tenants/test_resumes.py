@@ -14,7 +14,7 @@ from paceline.router.tenants.receipt_stores import SqliteReceipts
 from paceline.types.errors import BudgetExceeded, DeadlineExceeded, Leaving, Overloaded, StaleLease
 from paceline.types.requests import Resume
 
-from tests.redis_servers import redis_client, redis_server, run_command
+from tests.redis_servers import redis_client, run_command, state_server
 from tests.unit.router.router_kit import PROMPT, ask, collect, tokens_of
 from tests.unit.router.router_workers import plain
 from tests.unit.router.routes.kit import router, verifiers
@@ -26,10 +26,10 @@ from tests.waiting import PATIENCE_S
 async def test_a_drain_loses_no_response_although_they_have_crossed_the_budget(tmp_path, shared_by):
     short, long = budgeted(6, limit=10), budgeted(30, limit=10)
     async with verifiers() as workers, AsyncExitStack() as stack:
-        url = (await stack.enter_async_context(redis_server())).url if shared_by != "folder" else ""
+        url = (await stack.enter_async_context(state_server())).url if shared_by != "folder" else ""
         old_folder = str(tmp_path / ("another machine" if shared_by == "redis" else "budgets"))
         old, new = [
-            (await stack.enter_async_context(router(tmp_path, workers, affinity_redis=url, **settings))).router
+            (await stack.enter_async_context(router(tmp_path, workers, state_redis=url, **settings))).router
             for settings in ({"budget_state_folder": old_folder}, {})
         ]
         streams = old.generate(short), old.generate(long)

@@ -11,7 +11,7 @@ from paceline.router.tenants.rate_limit import RateLimit
 from paceline.router.tenants.shared_rates import SharedRates
 from paceline.types.errors import Overloaded
 
-from tests.redis_servers import redis_client, redis_server, run_command
+from tests.redis_servers import redis_client, run_command, state_server
 from tests.unit.router.routes.kit import complete, key_of, router, verifiers
 from tests.waiting import PATIENCE_S
 
@@ -19,7 +19,7 @@ from tests.waiting import PATIENCE_S
 @pytest.fixture
 async def fleet():
     """One key on three routers. Only the test moves their clock and flushes their charges."""
-    async with redis_server() as redis, redis_client(redis.url) as client, AsyncExitStack() as stack:
+    async with state_server() as redis, redis_client(redis.url) as client, AsyncExitStack() as stack:
         fleet = SimpleNamespace(now=1.8e9, redis=redis, client=client)
         config = RouterConfig(state_redis=redis.url, rate_limit_timeout_s=PATIENCE_S)
         fleet.stores = [SharedRates(config, lambda: fleet.now) for _ in range(3)]
@@ -78,7 +78,7 @@ async def test_routers_count_alone_while_redis_refuses_writes_and_then_catch_up(
 
 
 async def test_routers_share_a_limit_without_storing_the_key(tmp_path):
-    async with redis_server() as redis, redis_client(redis.url) as client, verifiers() as workers:
+    async with state_server() as redis, redis_client(redis.url) as client, verifiers() as workers:
         settings = {"state_redis": redis.url, "rate_limit_timeout_s": PATIENCE_S}
         settings["tenants"] = {"acme": {"requests_per_minute": 1}}
         async with router(tmp_path, workers, **settings) as first, router(tmp_path, workers, **settings) as second:

@@ -18,7 +18,7 @@ from paceline.router.http.body import MAX_BODY_BYTES, MAX_BODY_BYTES_WITH_MEDIA
 from paceline.router.http.responses.history import Item, locate_items
 from paceline.router.http.responses.stores import MemoryStore, RedisStore, Store
 from paceline.router.request_warnings import Warnings
-from paceline.router.shared_state import redis_url
+from paceline.router.shared_state import former_redis_url
 from paceline.router.tenants.auth import Caller
 from paceline.router.validation import check_count
 from paceline.runtime.http.large_json import dump_pieces
@@ -49,7 +49,7 @@ class Conversations:
         self._max_bytes = min(settings.memory_bytes // _MAX_SHARE, MAX_BODY_BYTES_WITH_MEDIA)
         self._store: Store = MemoryStore(settings.memory_bytes, settings.ttl_s)
         if settings.shared:
-            self._store = RedisStore(redis_url(config), config.registry.name, settings.ttl_s)
+            self._store = RedisStore(former_redis_url(config), config.registry.name, settings.ttl_s)
 
     def keeps(self, tenant: str) -> bool:
         return bool(self._max_bytes) and self._config.content_of(tenant) != "hashes"

@@ -47,6 +47,7 @@ class BudgetLedger:
         clock: returns Unix time.
         tenants: returns those with a budget. Their usage is held even while they are idle, to restore a store from.
         required_store: the name of a store without which requests are refused.
+        shared_store: the name of a store with other routers' usage. A tenant is refused until that has been read once.
     """
 
     def __init__(
@@ -56,10 +57,13 @@ class BudgetLedger:
         *,
         tenants: Callable[[], Collection[str]] = tuple,
         required_store: str = "",
+        shared_store: str = "",
     ) -> None:
         self._stores = stores
         self._tenants = tenants
         self._required_store = required_store
+        self._shared_store = shared_store
+        self._loaded: set[str] = set()  # tenants whose usage has been read from the shared store
         self._clock = clock
         self.id = uuid.uuid4().hex[:12]
         self._counters: defaultdict[Account, dict[str, int]] = defaultdict(dict)  # of all routers
@@ -72,12 +76,12 @@ class BudgetLedger:
         self._tasks = [asyncio.create_task(loop) for loop in (self._flush_periodically(), self._refresh_periodically())]
 
     async def check(self, tenant: str, budgets: Sequence[Budget]) -> None:
-        """Raise BudgetExceeded if one of the budgets is used up, or Unavailable if the required store is down."""
+        """Raise BudgetExceeded if one of the budgets is used up, or Unavailable if the usage cannot be checked."""
         if budgets:
             self.raise_if_spent(tenant, budgets)  # usage only grows, so a refusal needs no I/O
             failed = await self.sync(tenant)
             self.raise_if_spent(tenant, budgets)
-            if self._required_store in failed:
+            if self._required_store in failed or (self._shared_store in failed and tenant not in self._loaded):
                 raise Unavailable("this tenant's budget cannot be checked, because its store is unavailable")
 
     def remaining(self, tenant: str, budget: Budget) -> int:
@@ -133,7 +137,9 @@ class BudgetLedger:
             self._unsaved -= {tenant for tenant, sent in unsaved.items() if sent == self._own_counters(tenant)}
         failed = set()
         for store, held in zip(self._stores, stored, strict=True):
-            if held is None or ((missing := self._missing_from(held)) and not await self._exchange(store, missing)):
+            if held is not None and store.name == self._shared_store:
+                self._loaded.update(tenants)
+            if held is None or ((missing := self._missing_from(held)) and await self._exchange(store, missing) is None):
                 failed.add(store.name)
         self.unavailable_stores = failed
         return failed

@@ -5,31 +5,21 @@ from typing import Any
 
 from paceline.config.router import RouterConfig
 from paceline.redis_client.client import Command, RedisClient
-from paceline.router.shared_state import cluster_trusts, redis_url
 from paceline.router.tenants.budgets.stores import RETENTION_S, Account, Counters, is_counter
 
 NAMESPACE_VARIABLE = "PACELINE_BUDGET_NAMESPACE"
 
 
-def redis_stores(config: RouterConfig) -> list[RedisCounters]:
-    """Return a store for each key prefix. The ledger copies between them, as between any stores.
-
-    Release 0.2.0 derived its prefix from the cluster token. Using that one too carries its usage over, and lets its
-    routers see ours during an upgrade and after a rollback.
-    """
-    client = RedisClient(redis_url(config), budget_s=config.budget_timeout_s, purpose="budgets")
-    name = config.registry.name
-    namespace = config.budget_namespace or os.environ.get(NAMESPACE_VARIABLE) or name
-    by_token = [trust.signature(f"budgets {name}".encode())[:16] for trust in cluster_trusts(config)]
-    return [RedisCounters(client, b"paceline-budgets:" + part) for part in (os.fsencode(namespace), *by_token)]
+def budget_namespace(config: RouterConfig) -> str:
+    return config.budget_namespace or os.environ.get(NAMESPACE_VARIABLE) or config.registry.name
 
 
 class RedisCounters:
     name = "redis"
 
-    def __init__(self, client: RedisClient, prefix: bytes) -> None:
+    def __init__(self, client: RedisClient, namespace: str) -> None:
         self._client = client
-        self._prefix = prefix
+        self._prefix = b"paceline-budgets:" + os.fsencode(namespace)
 
     async def exchange(self, counters: Counters, now: float) -> Counters | None:
         await self._client.start()

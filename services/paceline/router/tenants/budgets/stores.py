@@ -1,4 +1,4 @@
-"""Where routers exchange usage counters: a local SQLite file and, if the router has one, Redis.
+"""Where routers exchange usage counters: a local SQLite file and, if the router has one, `state_redis`.
 
 Each router process writes its own counters, which only grow. Merging by maximum is therefore safe to repeat, in any
 order, and any router can restore what a store has lost.
