@@ -271,7 +271,10 @@ async def accepted_length(client, chat, drafter):
         )
     )
     assert drafted.token_ids == plain.token_ids
-    return len(drafted.tokens) / drafted.speculation.rounds
+    # Whether the first draft is in time for the prefill or the round after it depends on the machine's speed.
+    metrics = drafted.speculation
+    assert metrics.target_only_tokens <= 3
+    return (len(drafted.tokens) - metrics.target_only_tokens) / metrics.verify_rounds
 
 
 @pytest.mark.parametrize("drafter", ["mtp", "model"])
