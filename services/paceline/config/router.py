@@ -88,9 +88,11 @@ class ResponseStoreConfig(StrictConfig):
     """The responses that `previous_response_id` and `item_reference` can refer to."""
 
     memory_bytes: int = Field(128 << 20, ge=0)
-    """Memory for them in each router process. A conversation may take a quarter. 0 stores none, even if `shared`."""
+    """Memory for them in a router without `state_redis`. 0 stores none, even with `state_redis`."""
+    tenant_bytes: int = Field(256 << 20, ge=1)
+    """Limit for each tenant, which then loses its least recently used. A conversation may take a quarter."""
     ttl_s: int = Field(86_400, ge=1)
-    """Time that a response is kept after its last use."""
+    """Time that a response is kept after its last use, or that of a later turn."""
     shared: bool = False
     """Keep them in `registry.redis`, or else `affinity_redis`, for all routers. This puts users' text in Redis."""
 
