@@ -4,10 +4,13 @@ uvicorn limits only the header size (with h11, not httptools) and the keep-alive
 receiving headers and unread bodies, and for the client to read responses. When too many connections await a request, it
 closes the oldest of the peer with the most. A new client can therefore always connect, and is served if it sends its
 request before thousands of others connect.
+
+uvicorn also shuts down by closing connections that their clients expect to reuse. See ``Connection.retire``.
 """
 
 import asyncio
 import ipaddress
+from collections.abc import Iterator
 from typing import Any
 
 import h11
@@ -35,6 +38,10 @@ class ConnectionTracker:
         self._max_waiting_per_peer = max_waiting_per_peer
         self._waiting: dict[str, dict[Connection, None]] = {}  # by peer, oldest first
         self._active: set[Connection] = set()
+        self.linger_s: float | None = None  # set once the server drains
+
+    def __iter__(self) -> Iterator[Connection]:
+        return iter([*self._active, *(connection for waiting in self._waiting.values() for connection in waiting)])
 
     @property
     def num_active(self) -> int:
@@ -93,6 +100,7 @@ class Connection(H11Protocol):
         self._head_timeout_s = head_timeout_s
         self._slow_reader_s = slow_reader_s
         self._deadlines: dict[str, asyncio.TimerHandle] = {}
+        self._last_used_at = self.loop.time()
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # matches uvicorn
         super().connection_made(transport)
@@ -100,6 +108,7 @@ class Connection(H11Protocol):
         self.peer = peer_of(self.client[0] if self.client else "")
         self._set_deadline("sent", self._head_timeout_s)
         self._tracker.wait(self)
+        self.retire()
 
     def connection_lost(self, exc: Exception | None) -> None:
         for event in tuple(self._deadlines):
@@ -126,6 +135,7 @@ class Connection(H11Protocol):
             self.transport.abort()
 
     def on_response_complete(self) -> None:
+        self._last_used_at = self.loop.time()
         super().on_response_complete()
         if self.transport.is_closing() and self.transport.get_write_buffer_size():
             self._set_deadline("read", self._slow_reader_s)
@@ -142,10 +152,34 @@ class Connection(H11Protocol):
         super().resume_writing()
         self._clear_deadline("read")
 
+    def retire(self) -> None:
+        """If the server is draining, end this connection at a point where its client loses no request.
+
+        The next response announces the close. One whose headers are out cannot, so its client may send another
+        request, and is served. An idle connection is closed once it has been unused for the tracker's ``linger_s``.
+        """
+        if (linger_s := self._tracker.linger_s) is None:
+            return
+        self._clear_deadline("reused")
+        if self.conn.their_state is h11.SEND_BODY:  # closing with unread data would reset the connection
+            return
+        if self._is_responding:
+            if self.cycle.keep_alive and not self.cycle.response_started:
+                self.cycle.keep_alive = False
+                self.cycle.default_headers = [*self.cycle.default_headers, (b"connection", b"close")]
+        elif not self.conn.trailing_data[0]:
+            left_s = max(0.0, self._last_used_at + linger_s - self.loop.time())
+            self._deadlines["reused"] = self.loop.call_later(left_s, self.transport.close)
+
+    @property
+    def _is_responding(self) -> bool:
+        return self.cycle is not None and not self.cycle.response_complete
+
     def _update_state(self) -> None:
         if self.transport.is_closing():
             return
-        responding = self.cycle is not None and not self.cycle.response_complete
+        self.retire()
+        responding = self._is_responding
         if responding and self.conn.their_state is not h11.SEND_BODY:
             self._tracker.mark_active(self)
         else:

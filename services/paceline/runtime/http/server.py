@@ -22,7 +22,7 @@ MAX_CONNECTIONS = 4096  # capped at half of the open-file limit
 SPARE_CONNECTIONS = 64  # reserved for health checks
 HEALTH_PATHS = frozenset({"/healthz", "/readyz", "/health", "/ping", "/metrics"})
 IDLE_TIMEOUT_S = 75
-_STARTED_POLL_S = 0.01
+_POLL_S = 0.01
 _ABSOLUTE = re.compile(rb"https?://([^/]*)(/.*)?", re.IGNORECASE)
 
 
@@ -112,16 +112,32 @@ class HttpServer:
             if self._task.done():
                 self._task.result()
                 raise Unavailable("the HTTP server ended while it started")
-            await asyncio.sleep(_STARTED_POLL_S)
+            await asyncio.sleep(_POLL_S)
 
     @property
     def serving(self) -> bool:
         return self._task is not None and not self._task.done()
 
+    async def drain(self, linger_s: float) -> None:
+        """Stop accepting connections, and serve the open ones until all have ended. The caller limits the time.
+
+        Args:
+            linger_s: How long after its last response a connection may still be reused.
+        """
+        self._stop_listening()
+        self._tracker.linger_s = linger_s
+        for connection in self._tracker:
+            connection.retire()
+        while not all(connection.transport.is_closing() for connection in self._tracker):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+
     async def stop(self) -> None:
-        """Stop accepting connections, and close open ones after the grace period."""
-        for listener in self._server.servers if self._server.started else ():
-            listener.close()  # uvicorn would keep listening until its next poll
+        """Stop accepting connections, close idle ones, and close the others after the grace period."""
+        self._stop_listening()  # uvicorn would keep listening until its next poll
         self._server.should_exit = True
         if self._task is not None:
             await self._task
+
+    def _stop_listening(self) -> None:
+        for listener in self._server.servers if self._server.started else ():
+            listener.close()

@@ -3,8 +3,9 @@
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager
 from typing import Any, cast
 
 import grpc
@@ -181,6 +182,9 @@ class CallLimiter(grpc.aio.ServerInterceptor):
         self._max_calls = max_calls
         self._request_timeout_s = request_timeout_s
         self._num_running = 0
+        self._may_end = asyncio.Event()
+        self._may_end.set()
+        self.last_released_at = -math.inf  # when a call last ended, in the event loop's time
         self._auxiliary_calls: dict[asyncio.Timeout, None] = {}  # oldest first
         self._warn = RateLimitedLogger(log)
 
@@ -251,8 +255,19 @@ class CallLimiter(grpc.aio.ServerInterceptor):
         self._num_running += 1
         try:
             yield
+            await self._may_end.wait()
         finally:
             self._num_running -= 1
+            self.last_released_at = asyncio.get_running_loop().time()
+
+    @contextmanager
+    def holding_calls(self) -> Iterator[None]:
+        """Within the block, calls that succeed send their responses, but not yet their status."""
+        self._may_end.clear()
+        try:
+            yield
+        finally:
+            self._may_end.set()
 
     @asynccontextmanager
     async def _auxiliary_slot(self, context: Context) -> AsyncIterator[None]:
