@@ -215,7 +215,7 @@ async def running_replica(settings):
         try:
             yield RunningReplica(replica, rpc.address, http.port)
         finally:
-            await replica.stop()
+            await replica.stop(linger_s=0)
 
 
 @asynccontextmanager

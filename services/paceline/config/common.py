@@ -133,7 +133,8 @@ class ServiceConfig(StrictConfig):
     token. If unset, a worker on loopback serves metrics without authentication."""
     health_port: int | None = Field(None, ge=1, le=65535)
     """Extra plaintext port that serves only grpc.health.v1, for probes. The service `liveness` is healthy while the
-    process runs, the unnamed service while it accepts sessions. Disabled by default."""
+    process runs, the unnamed service while it accepts sessions, and a router's `readiness` while it should get
+    traffic. Disabled by default."""
     telemetry: Telemetry = Telemetry()
 
 

@@ -131,7 +131,7 @@ class RouterConfig(ServiceConfig):
     replicas: int = Field(1, ge=1, le=64)
     """Number of router processes."""
     start_timeout_s: float = Field(120.0, gt=0)
-    """Maximum wait at start-up for the first verifier to respond. The router does not listen until then."""
+    """Maximum wait at start-up for the first verifier to respond. Until then, requests get status 503."""
     api_keys_file: str = ""
     """YAML file that maps API keys to tenants. Empty disables authentication, which requires both APIs on loopback."""
     max_sessions: int = Field(256, ge=1)

@@ -20,6 +20,7 @@ NAMES = (
     "LOGIT_TOLERANCE",
     "MATMUL",
     "NATIVE",
+    "PEERS_HOST",
     "PREPARED_HOME",
     "QUICK_TIMING",
     "REDIS",

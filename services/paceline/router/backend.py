@@ -67,6 +67,13 @@ class Backend(Protocol):
         """Wait up to ``grace_s`` for running requests, fail the rest with Leaving, and disconnect from the workers."""
 
 
+def listed_models(backend: Backend, tenant: str, quota: Quota) -> Sequence[Model]:
+    """Return the models to list for a client. Raises Unavailable until one is known, so that clients keep waiting."""
+    if not backend.models():
+        raise Unavailable(_NOT_CONNECTED)
+    return backend.models(tenant, quota)
+
+
 class LazyBackend:
     """A backend that connects in the background, and until then lists no models and raises Unavailable.
 

@@ -16,7 +16,6 @@ import psutil
 import pytest
 from paceline.router.serve.ray_environment import MAX_LOG_BYTES
 from paceline.router.serve.reaper import MARKER_VARIABLE
-from paceline.router.serve.replica_status import CONNECT_WAIT_S
 from paceline.runtime.machine.ports import Reservation
 from paceline.runtime.programs.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
 from paceline.runtime.programs.process import ReadyLine, parse_ready
@@ -239,7 +238,7 @@ def nothing_else_may_take_the_port(ready: ReadyLine) -> None:
 
 
 @pytest.mark.e2e
-async def test_a_router_listens_only_once_it_has_a_verifier(tmp_path: Path) -> None:
+async def test_a_router_answers_unavailable_until_it_has_a_verifier(tmp_path: Path) -> None:
     errors = tmp_path / "stderr"
     with (
         closing(Reservation("port", "127.0.0.1", 0)) as worker_port,
@@ -249,13 +248,13 @@ async def test_a_router_listens_only_once_it_has_a_verifier(tmp_path: Path) -> N
         settings = (f"verifiers=[{worker_port.address}]", f"grpc_port={grpc_port.port}", "http_port=0")
         async with starting(errors, *settings) as process:
 
-            async def looked() -> bool:
-                return f"verifier worker {worker_port.address}: " in errors.read_text()
+            async def answers() -> bool:
+                with pytest.raises(grpc.aio.AioRpcError) as refusal:
+                    await anext(generate(grpc_port.address, 2))
+                assert refusal.value.code() is grpc.StatusCode.UNAVAILABLE
+                return "not connected to a verifier yet" in str(refusal.value.details())
 
-            await until(looked, "a replica to try its verifier")
-            await asyncio.sleep(CONNECT_WAIT_S + 0.5)
-            with pytest.raises(ConnectionRefusedError):
-                await asyncio.open_connection("127.0.0.1", grpc_port.port)
+            await until(answers, "the router to listen")
             async with counting_verifier(worker_port.port):
                 ready = await read_ready_line(process)
                 assert [token async for token in generate(ready.address, 2)] == [3, 4]

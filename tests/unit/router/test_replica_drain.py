@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import grpc
 import httpx
+import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paceline.config.router import RouterConfig
 from paceline.router.backend import Backend
@@ -14,6 +15,8 @@ from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
 from paceline.runtime.machine.ports import Reservation
 from paceline.text.pool import TextPool
+from paceline.v1.generation_pb2 import ListModelsRequest
+from paceline.v1.generation_pb2_grpc import GenerationServiceStub
 from paceline_client import AsyncClient
 
 from tests.unit.router.ingress_kit import CountingVerifier, counting_verifier
@@ -109,10 +112,54 @@ async def test_a_drain_waits_for_running_requests_only() -> None:
         watching = health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest())
         assert (await bounded(watching.read())).status == health_pb2.HealthCheckResponse.SERVING
         await both.staying.start(FOREVER_S)
-        draining = asyncio.create_task(both.draining.stop())
+        draining = asyncio.create_task(both.draining.stop(linger_s=0))
         assert (await bounded(watching.read())).status == health_pb2.HealthCheckResponse.NOT_SERVING
         assert (await both.client.models())[0].id == "counting"  # served by the other replica
         both.verifier.finishing = True
         assert (await generation.result()).resumes == 0
         assert (await streamed).text.rstrip().endswith("[DONE]")
         await bounded(draining)
+
+
+@pytest.mark.parametrize("stream", [True, False])
+async def test_a_request_on_an_open_connection_is_served_during_the_drain(stream: bool) -> None:
+    async with replicas(drain_timeout_s=FOREVER_S) as both:
+        request = {"prompt": PROMPT, "max_tokens": MAX_TOKENS, "stream": True}
+        async with both.web.stream("POST", "/v1/completions", json=request) as first:
+            lines = first.aiter_lines()
+            await anext(lines)
+            draining = asyncio.create_task(both.draining.stop(linger_s=FOREVER_S))
+            await until(lambda: is_refused(both.web.base_url.port), "the replica to stop listening")
+            both.verifier.finishing = True
+            assert "data: [DONE]" in [line async for line in lines]
+        second = await both.ask(stream=stream)  # nothing listens, so only the first connection can serve it
+        assert (second.status_code, second.headers["connection"]) == (200, "close")
+        assert '"text":"3 "' in second.text
+        await bounded(draining)
+
+
+async def test_grpc_calls_that_follow_each_other_move_to_another_replica() -> None:
+    async def call_until_drained() -> None:
+        async with grpc.aio.insecure_channel(both.address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
+            while not drained.is_set():
+                await GenerationServiceStub(channel).ListModels(ListModelsRequest(), timeout=PATIENCE_S)
+                served.add(channel)
+
+    served: set[grpc.aio.Channel] = set()
+    drained = asyncio.Event()
+    async with replicas(drain_timeout_s=FOREVER_S) as both, asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as clients:
+        for _ in range(8):
+            clients.create_task(call_until_drained())
+        await until(lambda: len(served) == 8)
+        await both.staying.start(FOREVER_S)
+        await both.draining.stop()
+        drained.set()
+
+
+async def is_refused(port: int | None) -> bool:
+    try:
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+    except ConnectionError:
+        return True
+    writer.close()
+    return False

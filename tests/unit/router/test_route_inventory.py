@@ -114,7 +114,7 @@ async def inventory() -> AsyncIterator[Inventory]:
             routes = [f"{method} {route.path}" for route in replica._app.routes for method in route.methods - {"HEAD"}]
             calls = {name: partial(call_route, client, name) for name in routes}
             yield Inventory(calls | {name: partial(call_rpc, channel, name) for name in await list_rpcs(channel)}, rate)
-            await replica.stop()
+            await replica.stop(linger_s=0)
 
 
 async def test_every_route_and_rpc_is_metered_or_declared_free(inventory: Inventory) -> None:

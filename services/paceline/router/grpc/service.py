@@ -16,7 +16,7 @@ from paceline_client.transport import (
     ROUNDS_KEY,
 )
 
-from paceline.router.backend import Backend
+from paceline.router.backend import Backend, listed_models
 from paceline.router.grpc.chat import client_error
 from paceline.router.grpc.large_requests import MAX_REQUEST_BYTES, LargeRequestGuard, TooLarge
 from paceline.router.grpc.token_texts import TokenTexts
@@ -89,7 +89,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         try:
             reject_unknown_fields(message)
             caller = self._keys.authenticate(merge_headers(context.invocation_metadata() or ()))
-            models = [to_model(model) for model in self._backend.models(caller.tenant, caller.quota)]
+            models = [to_model(model) for model in listed_models(self._backend, caller.tenant, caller.quota)]
             return generation.ListModelsResponse(models=models, http_port=self._http_port)
         except Exception as error:
             await abort(context, error)

@@ -25,9 +25,10 @@ from ray.job_config import JobConfig
 from paceline.config.router import RouterConfig
 from paceline.router.serve import ray_patches
 from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
-from paceline.router.serve.replica_status import ABORT_GRACE_S, CONNECT_WAIT_S, ReplicaStatus
+from paceline.router.serve.replica_status import ABORT_GRACE_S, LAST_LINGER_S, LINGER_S, ReplicaStatus
 from paceline.runtime.machine.heap import loading
 from paceline.runtime.machine.ports import Reservation
+from paceline.runtime.programs.stop_order import SUPERVISOR_VARIABLE
 from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
 from paceline.types.errors import Unavailable
 
@@ -38,6 +39,7 @@ _CALL_TIMEOUT_S = 10.0
 _SERVE_STOP_S = 30.0  # the longest that one serve.shutdown() waits for the replicas
 _REPLACE_TIMEOUT_S = 60.0  # the longest time without any replica
 _POLL_S = 0.1
+_STATUS_WAIT_S = 2.0
 _OBJECT_STORE_BYTES = 80 << 20  # Ray's minimum is 75 MiB; Paceline stores nothing in it
 _MAX_ERROR_CHARS = 300
 _DAEMONS = ("gcs_server", "raylet")
@@ -49,12 +51,9 @@ class ServedRouter:
     """The deployment class: a Replica with the hooks that Serve calls. On SIGTERM it drains and exits."""
 
     async def __init__(  # type: ignore[misc]
-        self, config: dict[str, Any], grpc_port: int, http_port: int, log_path: str, deadline: float, *, folder: str
+        self, config: dict[str, Any], grpc_port: int, http_port: int, log_path: str, *, folder: str
     ) -> None:
-        """``folder`` holds the metrics that all replicas share.
-
-        ``deadline`` ends the host's start-up, on the monotonic clock. A replacement replica starts after it.
-        """
+        """``folder`` holds the metrics that all replicas share."""
         _log_to(log_path)
         self._draining: asyncio.Task[None] | None = None
         try:
@@ -62,7 +61,7 @@ class ServedRouter:
                 from paceline.router.serve.assembly import build_replica  # noqa: PLC0415  # the host does not need it
             ray_patches.keep_serve_on_loopback()
             self._replica = build_replica(RouterConfig.model_validate(config), grpc_port, http_port, Path(folder))
-            self._starting = asyncio.create_task(self._replica.start(max(deadline - time.monotonic(), CONNECT_WAIT_S)))
+            self._starting = asyncio.create_task(self._replica.start())
             self._exiting = asyncio.create_task(self._exit_on_sigterm())
             await self._starting
         except Exception:
@@ -79,26 +78,28 @@ class ServedRouter:
             raise
 
     async def status(self) -> ReplicaStatus:
+        """Before the first verifier, this waits a while, so that the host's polling leaves the CPU to the workers."""
+        await self._replica.wait_connected(_STATUS_WAIT_S)
         return self._replica.status()
 
     async def __del__(self) -> None:
         if hasattr(self, "_replica"):  # Serve also calls this after a failed constructor
-            await self._drain()
+            await self._drain(LAST_LINGER_S if SUPERVISOR_VARIABLE in os.environ else LINGER_S)  # `serve` is ending
 
     async def _exit_on_sigterm(self) -> None:
         await _sigterm()
         log.info("received SIGTERM; this replica drains and exits")
         self._starting.cancel()
         try:
-            await self._drain()
+            await self._drain(LINGER_S)
         except Exception:
             log.exception("a replica failed to drain")
         ray.kill(ray.get_runtime_context().current_actor)  # Ray would report a plain exit as a crash
 
-    async def _drain(self) -> None:
+    async def _drain(self, linger_s: float) -> None:
         """When all processes are signalled at once, the signal and Serve's shutdown wait for the same drain."""
         if self._draining is None:
-            self._draining = asyncio.create_task(self._replica.stop())
+            self._draining = asyncio.create_task(self._replica.stop(linger_s))
         await asyncio.shield(self._draining)
 
 
@@ -172,7 +173,6 @@ class RayRouter:
             self._grpc_port.port,
             self._http_port.port,
             f"/proc/{os.getpid()}/fd/2",
-            deadline,
             folder=f"{self._environment.folder}/metrics",
         )
         try:

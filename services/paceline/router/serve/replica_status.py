@@ -3,10 +3,13 @@
 from dataclasses import dataclass
 
 ABORT_GRACE_S = 2.0  # time to send errors to the requests that are aborted at the end of a drain
-# A replacement replica waits this long for a verifier, then listens anyway to report the problem. Until then, clients
-# are better served by the other replicas on its ports, because a connection and all its retries stay with one replica.
-# The first replicas wait longer, since the workers may be loading their models.
+# A replica waits this long for a verifier, then listens anyway to report the problem. Until then, clients are better
+# served by the other replicas on its ports, because a connection and all its retries stay with one replica.
 CONNECT_WAIT_S = 3.0
+# A draining replica keeps an idle HTTP connection this long after its last response. httpx, and so OpenAI's and
+# Anthropic's SDKs, and Node.js reuse one for at most 5 s, and therefore never meet the close.
+LINGER_S = 6.5
+LAST_LINGER_S = 0.4  # if no router takes over, only requests that are sent back to back are awaited
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,9 @@ from paceline.runtime.rpc.unknown_methods import server
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 STOP_GRACE_S = 5.0
 LIVENESS = "liveness"  # service name for liveness probes
+READINESS = "readiness"  # a router's service name for readiness probes
+NEXT_CALL_S = 0.5  # a client that calls back to back has sent its next call this long after the last one ended
+GOAWAY_S = 0.05  # for gRPC to send it
 
 CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
@@ -90,8 +93,9 @@ class WorkerServer:
         self.port = port
         self._names = tuple(services)
         self._certificates = certificates
+        self._limiter = CallLimiter(services, max_calls, request_timeout_s=request_timeout_s)
         self._server = server(
-            interceptors=[*interceptors, CallLimiter(services, max_calls, request_timeout_s=request_timeout_s)],
+            interceptors=[*interceptors, self._limiter],
             options=[
                 *(dict(SERVER_OPTIONS) | {"grpc.max_receive_message_length": max_request_bytes}).items(),
                 ("grpc.server_handshake_timeout_ms", round(1000 * handshake_timeout_s)),
@@ -121,14 +125,28 @@ class WorkerServer:
         await self._server.start()
         return self.port
 
-    async def set_serving(self, serving: bool) -> None:
+    async def set_serving(self, serving: bool, names: Sequence[str] = ()) -> None:
+        """Set the health of the named services, by default of the server and its application services."""
         state = health_pb2.HealthCheckResponse.SERVING if serving else health_pb2.HealthCheckResponse.NOT_SERVING
-        for name in ("", *self._names):
+        for name in names or ("", *self._names):
             await self._health.set(name, state)
 
     async def ended(self) -> None:
         """Wait until the server terminates; raise the error that stopped it, if any."""
         await asyncio.shield(self._server.wait_for_termination())  # shielded because stop() awaits the same future
+
+    async def go_away(self, grace_s: float) -> asyncio.Task[None]:
+        """Send GOAWAY, so that clients make their next calls elsewhere. Return the task of ``stop``.
+
+        gRPC cancels the calls that cross its GOAWAY. A client that calls back to back has none in flight while its
+        current call is held open.
+        """
+        with self._limiter.holding_calls():
+            quiet_s = asyncio.get_running_loop().time() - self._limiter.last_released_at
+            await asyncio.sleep(max(0.0, NEXT_CALL_S - quiet_s))
+            stopping = asyncio.create_task(self.stop(grace_s))
+            await asyncio.sleep(GOAWAY_S)
+        return stopping
 
     async def stop(self, grace_s: float = STOP_GRACE_S) -> None:
         """Stop accepting calls, and cancel running ones after ``grace_s``."""
