@@ -53,8 +53,8 @@ def manifest(values: Object, chart: Path = CHART) -> str:
     return run("helm", "template", "it", chart, "--namespace=llm", "--values", "-", stdin=json.dumps(values))
 
 
-def rendered(values: Object) -> list[Object]:
-    return list(filter(None, yaml.load_all(manifest(values), yaml.CSafeLoader)))
+def rendered(values: Object, chart: Path = CHART) -> list[Object]:
+    return list(filter(None, yaml.load_all(manifest(values, chart), yaml.CSafeLoader)))
 
 
 def installation(values: Object, chart: Path = CHART) -> tuple[str, str]:

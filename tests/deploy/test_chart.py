@@ -355,10 +355,11 @@ def test_scaling_restarts_no_pod_and_a_setting_restarts_only_its_pool() -> None:
 
 def test_startup_and_liveness_probes_are_lenient_and_readiness_is_strict() -> None:
     for spec in pod_specs(named(rendered({}), "Deployment")):
+        service = {"service": "readiness"} if spec["containers"][0]["name"] == "router" else {}
         start, live, ready = (spec["containers"][0][f"{kind}Probe"] for kind in ("startup", "liveness", "readiness"))
         assert start["periodSeconds"] * start["failureThreshold"] >= 600
         assert live["grpc"] == {"port": 9002, "service": "liveness"}
-        assert (ready["grpc"], ready["periodSeconds"], ready["failureThreshold"]) == ({"port": 9002}, 1, 1)
+        assert (ready["grpc"], ready["periodSeconds"], ready["failureThreshold"]) == ({"port": 9002} | service, 1, 1)
 
 
 ALL_ON: Object = {
@@ -401,7 +402,7 @@ ALTERNATIVES: Object = {
     "strategy": {"type": "Recreate"}, "resources": {"requests": {"cpu": "300m"}}, "replicas": 3, "max": 5,
     "affinity": {"nodeAffinity": {"name": "other"}}, "checkpoint": "/other",
     "headResources": {"requests": {"cpu": "300m"}},
-    "redis.memoryMib": 99, "state.mode": "external", "state.disruptions": 0,
+    "redis.memoryMib": 99, "state.mode": "external",
 } | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
 
 

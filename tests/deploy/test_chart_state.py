@@ -10,7 +10,8 @@ import redis
 import yaml
 
 from tests import redis_servers
-from tests.deploy.helm import Object, ToolError, installation, named, objects_of, rendered
+from tests.compat.releases import unpack_release
+from tests.deploy.helm import CHART, Object, ToolError, installation, named, objects_of, rendered
 from tests.deploy.test_unused_values import ON_GPU, values_from
 from tests.waiting import PATIENCE_S, until_blocking
 
@@ -159,8 +160,18 @@ def test_an_operator_can_name_both_servers():
 
 
 def test_an_older_router_is_not_given_a_setting_that_it_would_refuse():
-    config = named(rendered({"image": {"tag": "0.6.0"}}), "ConfigMap")["router"]["data"]["config.yaml"]
-    assert "state_redis" not in config
+    objects = rendered({"image": {"tag": "0.6.0"}})
+    assert "state_redis" not in named(objects, "ConfigMap")["router"]["data"]["config.yaml"]
+    assert pod_of(objects, "Deployment", "router")["containers"][0]["readinessProbe"]["grpc"] == {"port": 9002}
+
+
+@pytest.mark.parametrize("settings", [{}, {"pool.device": "nvidia.com/gpu", "router.tolerations": [{"key": "a"}]}])
+def test_a_trial_redis_has_the_pod_of_0_6_so_that_an_upgrade_keeps_its_budgets(settings, tmp_path: Path):
+    unpack_release("c02a330d", ["deploy/helm/paceline"], tmp_path)
+    values = values_from(settings | {"redis.mode": "trial", "existingSecret": "keys"})
+    old, new = (rendered(values, chart) for chart in (tmp_path / "deploy/helm/paceline", CHART))
+    assert named(new, "Service")["redis"]["spec"] == named(old, "Service")["redis"]["spec"]
+    assert named(old, "StatefulSet")["redis"]["spec"].items() <= named(new, "StatefulSet")["redis"]["spec"].items()
 
 
 def test_both_servers_run_where_the_routers_may():

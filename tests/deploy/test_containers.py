@@ -30,6 +30,8 @@ def make_pods(tmp_path: Path) -> Iterator[PodFactory]:
         def make(names: Iterable[str]) -> dict[str, Pod]:
             hosts = {name: f"127.14.{hash(tmp_path) % 256}.{number}" for number, name in enumerate(names, 1)}
             pods = {name: Pod(tmp_path / name, address, hosts) for name, address in hosts.items()}
+            if "it-paceline-redis" in hosts:
+                hosts["it-paceline-cache"] = hosts["it-paceline-redis"]  # its second Service
             for pod in pods.values():
                 stack.callback(pod.stop, 0)
             return pods
@@ -102,12 +104,15 @@ def test_the_charts_pods_pass_the_helm_test_over_tls(make_pods: PodFactory, tmp_
 
     specs = {obj["metadata"]["name"]: spec for obj in objects for spec in pod_specs(obj)}
     pods, test_spec = make_pods(specs), specs.pop("it-paceline-test")
+    specs["it-paceline-state"]["containers"][0]["command"].remove("127.0.0.1")  # which these pods share
     for name, spec in specs.items():
         *init_containers, main = containers(spec)
         for container in init_containers:
             assert pods[name].run(spec, container, find).wait(PATIENCE_S) == 0, pods[name].log
         pods[name].run(spec, main, find)
-    service_containers = {pods[name]: spec["containers"][0] for name, spec in specs.items() if "redis" not in name}
+    service_containers = {
+        pods[name]: spec["containers"][0] for name, spec in specs.items() if not name.endswith(("redis", "state"))
+    }
     wait_while_running(pods.values(), lambda: all("READY" in pod.log for pod in service_containers))
     probes = [
         (pod, container[f"{kind}Probe"])

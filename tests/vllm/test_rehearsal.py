@@ -2,7 +2,7 @@
 
 Each has its own command line, environment and volumes, and a tiny model of its architecture under the real name. Only
 what a CPU needs is added: vLLM's CPU arguments, a short context, and at most two ranks. Services find each other
-through a trial Redis, without TLS.
+through the cache's Redis, without TLS.
 """
 
 import asyncio
@@ -42,7 +42,8 @@ QWEN3 = transformers.Qwen3Config(**TINY, head_dim=32)
 PROMPT = list(b"abbaababbbaabaab")
 BIAS = {ord("a"): 30.0, ord("b"): 30.0}  # a text of two letters, in which lookups always find something
 SAMPLING = {"temperature": 5.0, "top_k": 2, "top_p": 1.0, "seed": 5, "max_tokens": 400, "ignore_eos": True}
-WITHOUT_KUBERNETES = {"registry": "redis", "redis": {"mode": "trial"}, "tls": {"mode": "none"}, "existingSecret": ""}
+WITHOUT_KUBERNETES = {"registry": "redis", "tls": {"mode": "none"}, "existingSecret": ""}
+WITHOUT_KUBERNETES |= {"redis": {"mode": "bundled"}, "state": {"mode": "bundled"}}
 
 
 class Rehearsal(NamedTuple):
@@ -149,6 +150,8 @@ def start(pod, objects, name, secrets, gpus):
             planned.read_text() if planned.exists() else find("ConfigMap", f"it-paceline-{name}")["data"]["config.yaml"]
         )
         main = main | {"command": [*main["command"], *cpu_settings(yaml.safe_load(text))]}
+    elif name == "state":
+        main["command"].remove("127.0.0.1")  # which these pods share
     pod.run(spec, main, find)
 
 
@@ -186,8 +189,9 @@ def test_a_replica_that_started_online_drains_into_one_that_started_offline(case
     ranks = vllm_launch.num_ranks(configs[verifier]["engine"].get("vllm", {}).get("args", ()))
     write_nvidia_smi(tmp_path, [card(80)] * ranks)
 
-    names = ("redis", "router", draft, verifier, "offline")
+    names = ("state", "redis", "router", draft, verifier, "offline")
     hosts = {f"it-paceline-{name}": f"127.15.{hash(tmp_path) % 256}.{number}" for number, name in enumerate(names, 1)}
+    hosts["it-paceline-cache"] = hosts["it-paceline-redis"]
     kinds = dict.fromkeys(names, ImagePod) | {draft: DraftPod}
     pods = {name: kind(tmp_path / name, hosts[f"it-paceline-{name}"], hosts) for name, kind in kinds.items()}
     with ExitStack() as stack:
@@ -196,7 +200,7 @@ def test_a_replica_that_started_online_drains_into_one_that_started_offline(case
             (pod.folder / "models").symlink_to(claim)
         for name in names[:-1]:
             start(pods[name], online, name, secrets, tmp_path)
-        wait_while_running(pods.values(), lambda: all("READY" in pods[name].log for name in names[1:-1]))
+        wait_while_running(pods.values(), lambda: all("READY" in pods[name].log for name in names[2:-1]))
         hub.repositories.clear()
         before = files_in(claim)
         start(pods["offline"], offline, verifier, secrets, tmp_path)

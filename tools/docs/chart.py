@@ -288,7 +288,7 @@ class State(Scheduling):
     """Size of its volume, at least four times its capacity. The claim outlives `helm uninstall`."""
     storage_class: str = ""
     """Defaults to the cluster's default StorageClass."""
-    disruptions: int = Field(1, ge=0, le=1)
+    disruptions: int = Field(1, ge=0)
     """0 refuses to evict its pod, which blocks a drain of its node."""
 
 

@@ -135,9 +135,10 @@ livenessProbe: {grpc: {port: 9002, service: liveness}, timeoutSeconds: 5, {{ inc
 {{ include "paceline.readiness" . }}
 {{- end }}
 
+{{/* A router's `readiness` holds without a verifier, so that clients get 503 instead of a refused connection. */}}
 {{- define "paceline.readiness" -}}
 readinessProbe:
-  grpc: {port: 9002}
+  grpc: {port: 9002{{ if and (eq .component "router") (not (include "paceline.hasOlderRouters" .root)) }}, service: readiness{{ end }}}
   periodSeconds: 1
   timeoutSeconds: 5
   failureThreshold: 1

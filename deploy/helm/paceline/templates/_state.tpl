@@ -18,8 +18,8 @@
 data-{{ include "paceline.name" . }}-state-0
 {{- end }}
 
-{{/* Not empty if the routers' image has no `state_redis`. Takes the chart's context. */}}
-{{- define "paceline.state.hasOlderRouters" -}}
+{{/* Not empty if the routers' image has neither `state_redis` nor the health service `readiness`. Takes the chart's context. */}}
+{{- define "paceline.hasOlderRouters" -}}
 {{ toString .Values.image.tag | regexFind `^v?0\.[0-6]\.` }}
 {{- end }}
 
@@ -27,7 +27,7 @@ data-{{ include "paceline.name" . }}-state-0
 {{- define "paceline.state.check" -}}
 {{- $all := .root.Values -}}
 {{- $state := include "paceline.state.values" .root | fromJson -}}
-{{- $isOlder := include "paceline.state.hasOlderRouters" .root -}}
+{{- $isOlder := include "paceline.hasOlderRouters" .root -}}
 {{- range $path, $_ := pick (include "paceline.leaves" .config | fromJson) "shared_rate_limits" "response_store.shared" -}}
   {{- if not $isOlder -}}
     {{- $remedy := printf "delete it, or pass --set router.config.%s=null" $path -}}

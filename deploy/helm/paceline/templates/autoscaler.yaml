@@ -28,7 +28,7 @@ goals:
   resources: [deployments/scale]
   resourceNames: [{{ range .pools }}{{ .name }}, {{ end }}]
   verbs: [get, update]
-- {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [{{ .name }}], verbs: [get, update]}
+- {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [{{ .name }}], verbs: [get, update, delete]}  # to set its owner
 - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
 - {apiGroups: [""], resources: [events], verbs: [create]}
 {{- end }}
@@ -98,6 +98,13 @@ kind: ConfigMap
 {{ include "paceline.metadata" . }}
 data:
   config.yaml: | {{- nindent 4 $config }}
+---
+apiVersion: v1
+kind: Service  # resolves to the ready routers only: the autoscaler assumes that a silent router is as busy as the rest
+{{ include "paceline.metadata" (dict "root" $ "name" (printf "%s-routers" (include "paceline.name" $)) "component" "autoscaler") }}
+spec:
+  clusterIP: None
+  selector: {{- include "paceline.selector" (dict "root" $ "component" "router") | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service  # resolves to all replicas, so that routers find the leader for `paceline status`

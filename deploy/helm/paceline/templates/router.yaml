@@ -12,7 +12,7 @@ registry: {selector: {{ include "paceline.components" (list .root "verifier,draf
 {{- if ne .root.Values.redis.mode "none" }}
 affinity_redis: ${REDIS_URL}
 {{- end }}
-{{- if not (or (eq (include "paceline.state.mode" .root) "none") (include "paceline.state.hasOlderRouters" .root)) }}
+{{- if not (or (eq (include "paceline.state.mode" .root) "none") (include "paceline.hasOlderRouters" .root)) }}
 state_redis: ${STATE_REDIS_URL}
 {{- end }}
 {{- if .values.auditClaim }}
@@ -111,7 +111,7 @@ containers:
     env:
       {{- /* Not in the ConfigMap, where an unknown key would keep the pods of an older image from restarting. */}}
       - {name: PACELINE_BUDGET_NAMESPACE, value: {{ dig "registry" "name" (printf "%s.%s" .root.Release.Namespace .root.Release.Name) .config | quote }}}
-      - {name: PACELINE_PEERS_HOST, value: {{ .name }}s}
+      - {name: PACELINE_PEERS_HOST, value: {{ .name }}-peers}
       {{- if eq .values.mode "rayservice" }}
       # Otherwise Ray kills the node 30 s after SIGTERM, even if its router is still draining.
       - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: {{ add .values.drainSeconds 10 | quote }}}
@@ -266,10 +266,11 @@ spec:
     - {name: grpc, port: 9000, targetPort: grpc, appProtocol: {{ empty .values.tlsSecret | ternary "kubernetes.io/h2c" "https" }}}
 ---
 apiVersion: v1
-kind: Service  # resolves to the ready routers only, for their peers and the autoscaler, to which a silent one is busy
-{{ include "paceline.metadata" (dict "root" $ "name" (printf "%ss" .name) "component" "router-peers") }}
+kind: Service  # a router without a verifier is ready only if none of these has one either
+{{ include "paceline.metadata" (dict "root" $ "name" (printf "%s-peers" .name) "component" "router-peers") }}
 spec:
   clusterIP: None
+  publishNotReadyAddresses: true
   selector: {{- include "paceline.selector" . | nindent 4 }}
 ---
 {{ include "paceline.account" . }}
