@@ -112,6 +112,8 @@ containers:
       {{- /* Not in the ConfigMap, where an unknown key would keep the pods of an older image from restarting. */}}
       - {name: PACELINE_BUDGET_NAMESPACE, value: {{ dig "registry" "name" (printf "%s.%s" .root.Release.Namespace .root.Release.Name) .config | quote }}}
       - {name: PACELINE_PEERS_HOST, value: {{ .name }}-peers}
+      - name: PACELINE_API_KEY  # for `paceline status` in this pod
+        valueFrom: {secretKeyRef: {name: {{ include "paceline.secret" .root }}, key: api-key, optional: true}}
       {{- if eq .values.mode "rayservice" }}
       # Otherwise Ray kills the node 30 s after SIGTERM, even if its router is still draining.
       - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: {{ add .values.drainSeconds 10 | quote }}}
