@@ -3,7 +3,7 @@
 import os
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from importlib import metadata
@@ -16,7 +16,7 @@ from starlette.responses import HTMLResponse
 from starlette.types import ASGIApp
 
 from paceline.config.router import RouterConfig, UnknownFields
-from paceline.router.backend import Backend
+from paceline.router.backend import Backend, listed_models
 from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage
 from paceline.router.http.aliases import MODEL_KEYS, ROUND_COUNTER_KEYS, with_aliases
 from paceline.router.http.body import BodyReader
@@ -265,12 +265,14 @@ class _Api:
         return HTMLResponse(docs_html(), headers={"content-security-policy": DOCS_CSP})
 
     async def models(self, request: HttpRequest) -> ASGIApp:
-        models = self._models(self._authenticate(request))
+        caller = self._authenticate(request)
+        models = listed_models(self._backend, caller.tenant, caller.quota)
         return Json({"object": "list", "data": [self._model_card(model) for model in models]})
 
     async def model(self, request: HttpRequest) -> ASGIApp:
         model_id = request.path_params["model"]
-        for model in self._models(self._authenticate(request)):
+        caller = self._authenticate(request)
+        for model in listed_models(self._backend, caller.tenant, caller.quota):
             if model.model_id == model_id:
                 return Json(self._model_card(model))
         raise NotFound(f"model {quoted(model_id)} is not served here")
@@ -290,7 +292,8 @@ class _Api:
     async def status(self, request: HttpRequest) -> ASGIApp:
         """Report status for the CLI and the web page. Replicas share the port, and each reports only its own."""
         caller = self._authenticate(request)
-        status: dict[str, object] = {"models": list(map(self._model_card, self._models(caller)))}
+        models = self._backend.models(caller.tenant, caller.quota)
+        status: dict[str, object] = {"models": list(map(self._model_card, models))}
         if self._jaeger_url:
             status["jaeger_url"] = self._jaeger_url
         if caller.admin:  # the counters cover all tenants and reveal worker addresses
@@ -311,9 +314,6 @@ class _Api:
         if not is_token(bearer(request), metrics_token) and not self._authenticate(request).admin:
             raise Unauthenticated("metrics require an API key with `admin: true`")
         return Metrics(pages[request.url.path]())
-
-    def _models(self, caller: Caller) -> Sequence[Model]:
-        return self._backend.models(caller.tenant, caller.quota)
 
     def _is_base_model(self, model: Model) -> bool:
         try:
