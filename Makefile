@@ -23,7 +23,8 @@ TESTERS := $(shell grep -E '^(grpcio-tools|hatchling|hypothesis|openai|pytest[a-
 PARALLEL ?= -n 3 --dist loadgroup --no-loadscope-reorder
 # Programs that tests of deploy/ use, from conda-forge; copies on the PATH also work.
 TOOLS_helm := kubernetes-helm=4.2
-TOOLS_fleet := kubernetes-server=1.34 kubernetes-client=1.34 etcd docker-compose
+TOOLS_fleet := docker-compose
+TOOLS_kubernetes := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 etcd coredns runc valkey-server
 TOOLS_buildx := docker-buildx=0.34
 TOOLS_grpcurl := grpcurl
 TOOLS_jaeger := jaeger-all-in-one=1.31
@@ -44,6 +45,7 @@ WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 # Only the command line overrides these, because some systems export NAME.
 NAME := all
 ARGS :=
+CONTEXT :=
 REPORT := --report
 
 # What `make bench` installs before a run, and the interpreter and options that the run needs.
@@ -55,9 +57,9 @@ NEEDS_families := bench-extra
 NEEDS_fleet := demo-model
 NEEDS_gguf_families := bench-extra
 NEEDS_gpu := gpu-environment
-NEEDS_images_test := .tools/helm .tools/fleet .tools/jaeger
 NEEDS_interchange := speculators-environment
 NEEDS_kinds := bench-extra
+NEEDS_kubernetes := $(if $(CONTEXT),,node-tools)
 NEEDS_native_peers := bench-extra
 NEEDS_pair := bench-extra
 NEEDS_quantised := bench-extra
@@ -77,6 +79,7 @@ RUNNER_vllm_agents := $(RUNNER_vllm_pace)
 RUNNER_vllm_cache := $(RUNNER_vllm_pace)
 RUNNER_vllm_runner := $(RUNNER_vllm_pace)
 OPTIONS_agent_loop := --models HuggingFaceTB/SmolLM3-3B $(GGUF)
+OPTIONS_kubernetes := $(addprefix --context=,$(CONTEXT))
 OPTIONS_lookups := $(FOLDER)
 OPTIONS_vllm_agents := $(FOLDER)
 OPTIONS_vllm_cache := $(FOLDER)
@@ -221,26 +224,32 @@ parsers: $(VLLM_STAMP) .tools/helm .tools/llama ## Run Helm's, llama.cpp's and v
 
 ##@ Deployment
 
-fleet: demo-model tools ## Test the chart's schemas (CRDS=FOLDER adds custom ones), Compose, three Ray nodes, mixed releases and a changing fleet
+fleet: demo-model .tools/helm .tools/fleet .tools/buildx ## Test the chart's schemas (CRDS=FOLDER adds custom ones), Compose, three Ray nodes, mixed releases and a changing fleet
 	$(BIN)/python -m pytest --fleet $(addprefix --crds=,$(CRDS)) tests/deploy --ignore tests/deploy/test_kubernetes.py
 	$(BIN)/python -m pytest --fleet tests/compat/test_mixed_fleet.py
 	$(BIN)/python -m bench fleet --check --report
 
-kubernetes: install tools ## Test helm install and upgrade on a real control plane, in a separate network namespace
-	unshare --map-root-user --net sh -c 'ip link set lo up && ip address add 10.88.0.1/24 dev lo \
-	  && for n in $$(seq 1 20); do ip address add 2001:db8::$$n dev lo nodad || break; done \
-	  && $(BIN)/python -m pytest --fleet tests/deploy/test_kubernetes.py'
+kubernetes: install ## Check the chart on a real node (needs root), or on the cluster CONTEXT=...; QUICK=1 only installs it
+ifeq ($(ARGS)$(CONTEXT)$(QUICK),)
+	$(MAKE) bench NAME=kubernetes QUICK=1 ARGS=--ipv6
+	$(BIN)/python -m pytest --fleet tests/deploy/test_kubernetes.py
+	$(MAKE) bench NAME=kubernetes
+else
+	$(MAKE) bench NAME=kubernetes REPORT=
+endif
 
 images: install ## Lint the Dockerfile (needs npx), measure the images' packages and write their SBOMs to dist/
 	npx --yes dockerfile-utils@0.16.3 lint deploy/docker/Dockerfile
 	$(BIN)/python -m bench images --report --sbom dist
 
-images-test: ## Build the images with buildah and serve a request from them
+images-test: ## Build the images with buildah, and serve a request from the single container
 	$(MAKE) bench NAME=images_test
 
-tools: .tools/helm .tools/fleet .tools/buildx ## Install Helm, a Kubernetes control plane, Compose and Buildx into .tools (needs micromamba)
+tools: node-tools .tools/fleet .tools/buildx ## Install Helm, Kubernetes, containerd, Compose and Buildx into .tools (needs micromamba and apt)
 
 # Prerequisites of the targets above.
+
+node-tools: .tools/helm .tools/kubernetes .tools/containerd .tools/jaeger
 
 $(VENV)/.cli: pyproject.toml constraints.txt | python
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -312,6 +321,13 @@ $(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt te
 .tools/%:
 	@command -v micromamba > /dev/null && micromamba create -q -y -p $(CURDIR)/$@ -c conda-forge $(TOOLS_$*) \
 	  || { rm -rf $@; echo "Could not install $(TOOLS_$*) with micromamba; tests that need it will be skipped"; }
+
+# Unpacked, because installing containerd would start a service, and replace Docker's.
+.tools/containerd:
+	rm -rf $@.partial && mkdir -p $@.partial
+	cd $@.partial && apt-get -qq -o APT::Sandbox::User=root download containerd containernetworking-plugins catatonit \
+	  && for package in *.deb; do dpkg --extract $$package . && rm $$package || exit; done
+	ln -s usr/bin $@.partial/bin && mv $@.partial $@
 
 # Install scripts are off because they would start an agent outside the test's network namespace.
 .tools/agents/.installed: tests/acceptance/agents/package.json tests/acceptance/agents/requirements.txt | .tools/node .tools/older-python

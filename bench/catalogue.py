@@ -108,7 +108,8 @@ GROUPS: dict[str, dict[str, Run]] = {
         "wheel": Run("tests.acceptance.wheel", "A wheel's kernels load without a compiler", needs_make=True),
         "sdk": Run("tests.acceptance.sdk", "The SDK installs in seconds, alone or beside the server", needs_make=True),
         "images": Run("tools.images", "Package sizes and SBOMs of the container images", needs_make=True),
-        "images_test": Run("tests.acceptance.images_test", "The built images serve a traced request", needs_make=True),
+        "images_test": Run("tests.acceptance.images_test", "The built container serves a model", needs_make=True),
+        "kubernetes": Run("tests.acceptance.kubernetes", "The chart on a real node, under faults", needs_make=True),
     },
 }
 RUNS = {name: run for group in GROUPS.values() for name, run in group.items()}

@@ -11,6 +11,8 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version-file: .python-version
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo modprobe br_netfilter  # for the Kubernetes node's Services
       - run: bash .ci/run
       - name: Check the protos for breaking changes
         if: github.event_name == 'pull_request'

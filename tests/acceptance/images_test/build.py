@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 
 from bench.lib.progress import log_elapsed
-from tests.deploy.helm import DEPLOY, ROOT, ToolError
+from tests.deploy.helm import ROOT, ToolError
 
 SERVICES = ("router", "verifier", "draft")
 STAGES = (*SERVICES, "serve")
@@ -96,7 +96,19 @@ class Builder:
 
     def images(self, options: Sequence[str]) -> dict[str, Image]:
         """Build each image, and mount it until ``close``."""
-        return {name: self.mount(self._build(DEPLOY / "docker/Dockerfile", name, ROOT, options)) for name in STAGES}
+        return {name: self.mount(self.build(name, ROOT, options)) for name in STAGES}
+
+    def build(self, stage: str, checkout: Path, options: Sequence[str], label: str = "latest") -> str:
+        """Build one stage of a checkout's Dockerfile, and return the image's tag."""
+        return self._build(checkout / "deploy/docker/Dockerfile", stage, checkout, options, label)
+
+    def export(self, tag: str, layout: Path, name: str) -> None:
+        """Add an image to an OCI layout, which stores shared layers once."""
+        self._run(*self._buildah, "push", "--disable-compression", tag, f"oci:{layout}:{name}")
+
+    def prune(self) -> None:
+        """Delete the layers that no tagged image uses."""
+        self._query("rmi", "--prune")
 
     def close(self) -> None:
         """Unmount everything in the folder, including what a failed build has left, so that it can be deleted."""
@@ -111,9 +123,11 @@ class Builder:
         environment = dict(pair.split("=", 1) for pair in config["Env"])
         return Image(root, environment, config.get("User", ""), config.get("Entrypoint", ()))
 
-    def _build(self, dockerfile: Path, stage: str, context: Path, options: Sequence[str] = ()) -> str:
-        log_elapsed(f"building the {stage} image")
-        tag = f"localhost/paceline/{stage}"
+    def _build(
+        self, dockerfile: Path, stage: str, context: Path, options: Sequence[str] = (), label: str = "latest"
+    ) -> str:
+        tag = f"localhost/paceline/{stage}:{label}"
+        log_elapsed(f"building {tag}")
         selection = f"--file={dockerfile}", f"--target={stage}", f"--tag={tag}"
         self._run(*self._buildah, "build", "--isolation=chroot", "--layers", *selection, *options, context)
         return tag

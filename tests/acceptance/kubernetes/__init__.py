@@ -1,0 +1,1 @@
+"""Checks the chart on a real Kubernetes node."""
