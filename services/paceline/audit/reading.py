@@ -14,7 +14,7 @@ from paceline.audit.shared_inputs import InputUnpacker
 from paceline.audit.verification import ChainCheck
 from paceline.types.errors import InvalidRequest, NotFound
 from paceline.types.messages import HEAD
-from paceline.types.response_ids import possible_request_ids
+from paceline.types.response_ids import has_nonce, possible_request_ids, response_id_of_item
 
 MAX_FINDINGS = 8  # per response
 _SOURCES = {letter: source.name.lower() for source, letter in SOURCE_LETTERS.items()}
@@ -38,7 +38,7 @@ class Search:
     anchors: str | Path | None = None
     on_unreadable: Callable[[Path, Exception], object] | None = None  # Called for a file that is then skipped.
     since: float = 0.0
-    request_ids: tuple[str, ...] = ()  # The last is a suffix of the others.
+    request_ids: tuple[str, ...] = ()
     on_finding: Callable[[str], object] | None = None  # Called for each fault that taints a wanted request.
 
 
@@ -194,10 +194,10 @@ class _FileReader:
             anchors = Anchors()
         warning = f"records of {self._name} have no readable anchor in {folder}, so they could be forged"
         chain = ChainCheck(self._name, anchors)
-        marker = encode(search.request_ids[-1])[1:] if search.request_ids else REQUEST
+        markers = [encode(request_id) for request_id in search.request_ids] or [REQUEST]
         num_skipped, skipped = 0, b""
         for line in read_log_lines(path):
-            if not (self._running or self._unconfirmed or marker in line):
+            if not (self._running or self._unconfirmed or any(map(line.__contains__, markers))):
                 num_skipped, skipped = num_skipped + 1, line
                 continue
             if num_skipped:
@@ -306,6 +306,7 @@ def find_responses(
     Raises NotFound if there is none, or InvalidRequest if it may be in a file of a newer format.
     """
     ids = possible_request_ids(request_id)
+    response_ids = request_id, response_id_of_item(request_id)
     errors: list[Exception] = []
 
     def on_unreadable(path: Path, error: Exception) -> None:
@@ -313,9 +314,13 @@ def find_responses(
         if search.on_unreadable is not None:
             search.on_unreadable(path, error)
 
+    def is_wanted(request: Record) -> bool:
+        is_other_use = has_nonce(request_id) and request.get("response_id", request_id) not in response_ids
+        return request["request_id"] in ids and tenant in {None, request["tenant"]} and not is_other_use
+
     found = read_responses(
         folder,
-        lambda request: request["request_id"] in ids and tenant in {None, request["tenant"]},
+        is_wanted,
         replace(search, request_ids=ids, on_unreadable=on_unreadable),
     )
     if found:

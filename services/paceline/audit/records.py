@@ -28,6 +28,7 @@ from paceline.types.facts import Pairing, RequestFact
 from paceline.types.messages import TokenSource
 from paceline.types.params import GrammarKind, SamplingParams
 from paceline.types.requests import PROMPT_VERSION, REPLAY_OF, Committed, Completed, Request, SamplingRequest
+from paceline.types.response_ids import has_nonce
 
 Record = dict[str, Any]
 
@@ -71,6 +72,7 @@ class SessionRecords:
 
     def request(self, now: float, versions: dict[str, str]) -> Record:
         fact, request = self._fact, self._fact.request
+        response_id = request.response_id_prefix + request.request_id
         content = fact.prompt_cache
         if content is None:
             content = self._content()
@@ -83,6 +85,7 @@ class SessionRecords:
             "session": fact.session_id,
             "time": now,
             "request_id": request.request_id,
+            **({"response_id": response_id} if has_nonce(response_id) else {}),  # else the request id tells it
             "tenant": request.tenant,
             "domain": request.domain,
             "model": fact.model or request.model[:256],

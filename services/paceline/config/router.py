@@ -93,8 +93,6 @@ class ResponseStoreConfig(StrictConfig):
     """Limit for each tenant, which then loses its least recently used. A conversation may take a quarter."""
     ttl_s: int = Field(86_400, ge=1)
     """Time that a response is kept after its last use, or that of a later turn."""
-    shared: bool = False
-    """Keep them in `registry.redis`, or else `affinity_redis`, for all routers. This puts users' text in Redis."""
 
 
 class RouterConfig(ServiceConfig):

@@ -6,6 +6,7 @@ PacelineError
 ├── Unauthenticated     a missing or unknown API key
 ├── NotFound            no such model, session or request
 ├── StaleLease          the session is held under a newer lease epoch
+├── Conflict            an idempotency key has been used
 ├── Overloaded          a bounded queue is full: carries a retry delay
 │   └── BudgetExceeded  the tenant has used its daily or monthly budget: carries the reset time
 ├── DeadlineExceeded    the caller's deadline passed
@@ -202,6 +203,15 @@ class NotFound(PacelineError):
 
 class StaleLease(PacelineError):
     """A newer lease of the session exists; the holder of this one must stop."""
+
+
+class Conflict(PacelineError):
+    """An earlier request has used this one's idempotency key. ``code`` tells clients the cases apart."""
+
+    def __init__(self, message: str, *, code: str = "", retry_after_s: float | None = None) -> None:
+        self.code = code
+        self.retry_after_s = retry_after_s
+        super().__init__(message)
 
 
 class Overloaded(PacelineError):

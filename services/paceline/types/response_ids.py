@@ -17,6 +17,7 @@ _NONCE_BYTES = 8
 _DIGEST_CHARS = 16
 _RESPONSE_ID = re.compile(f"(?:{CHAT_PREFIX}|{COMPLETION_PREFIX}|{RESPONSE_PREFIX}|{MESSAGE_PREFIX}){_NONCE}(.+)")
 _OUTPUT_ITEM_ID = re.compile(rf"(?:msg|rs|fc|ctc)_({_NONCE}(.+))_\d+({CONTINUATION_SUFFIX})?")  # of the Responses API
+_WITH_NONCE = re.compile(f"[a-z]+[-_][0-9a-f]{{{2 * _NONCE_BYTES}}}~")
 _UNSAFE = re.compile(f"[^{ID_CHARACTERS}]")
 
 
@@ -29,9 +30,13 @@ def safe_request_id(given: str) -> str:
     return f"{safe[: MAX_ID_CHARS - _DIGEST_CHARS - 1]}-{digest}"
 
 
-def unique_response_prefix() -> str:
-    """Return a prefix for a response whose request id is not new."""
-    return f"{RESPONSE_PREFIX}{secrets.token_hex(_NONCE_BYTES)}~"
+def new_nonce() -> str:
+    """Return what goes between a response's prefix and a request id that a client chose, and may choose again."""
+    return f"{secrets.token_hex(_NONCE_BYTES)}~"
+
+
+def has_nonce(response_id: str) -> bool:
+    return bool(_WITH_NONCE.match(response_id))
 
 
 def response_id_of_item(item_id: str) -> str:

@@ -100,7 +100,7 @@ def _start_sides(jaeger: Jaeger, stack: ExitStack) -> dict[str, Side]:
 def _count_whole_traces(jaeger: Jaeger, answers: Mapping[str, Answer]) -> int:
     num_whole = num_spans = 0
     for request_id, answer in track(answers.items(), "searching Jaeger"):
-        trace = jaeger.search(names.RESPONSE_ID, f"chatcmpl-{request_id}")
+        trace = jaeger.search(names.REQUEST_ID, request_id)
         num_whole += trace.is_whole(answer.num_tokens)
         num_spans += len(trace.spans)
     resident_mb = psutil.Process(jaeger.process.pid).memory_info().rss / 1e6

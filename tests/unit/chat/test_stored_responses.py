@@ -3,14 +3,13 @@
 import asyncio
 
 import pytest
-from paceline.router.http.responses.stores import MemoryStore
 from paceline.router.tenants.auth import Caller, Keys, _digest
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.machine.ports import shared_socket
 from paceline.types.response_ids import possible_request_ids
 
 from tests.http_clients import plain_http_client
-from tests.redis_servers import redis_server
+from tests.redis_servers import state_server
 from tests.scripted_model import Script, frontend, running_replica, scripted_cluster, scripted_workers
 from tests.unit.chat.kit import ASK, CALL, PORT, THOUGHT, events, warnings_of
 from tests.unit.router.routes import kit as routes
@@ -85,7 +84,7 @@ async def test_a_response_can_be_read_until_it_is_deleted_and_only_by_its_tenant
         ({}, {"store": False}, "it has expired"),
         ({"response_store": {"memory_bytes": 0}}, {}, "stores none"),
         ({"tenant_content": {"default": "hashes"}}, {"store": True}, "stores none"),
-        ({"response_store": {"memory_bytes": 1000}}, {"stream": True}, "router.response_store.shared"),
+        ({"response_store": {"memory_bytes": 1000}}, {"stream": True}, "displaced"),
     ],
 )
 async def test_a_response_that_is_not_stored_says_so_and_a_miss_names_the_remedy(settings, fields, cause):
@@ -107,7 +106,6 @@ async def test_responses_with_one_request_id_stay_apart():
             assert answer in script.prompts[-1]
             assert "trace-1" in possible_request_ids(response["id"])
             assert "trace-1" in possible_request_ids(response["output"][0]["id"])
-    assert "resp_trace-1" in {response["id"] for response in both}
 
 
 async def test_the_text_of_a_stopped_stream_can_be_referred_to():
@@ -119,16 +117,17 @@ async def test_the_text_of_a_stopped_stream_can_be_referred_to():
         body = {"input": ASK, "temperature": 0, "stream": True, "speculation": {"mode": "off"}}
         async with (
             plain_http_client(f"http://127.0.0.1:{listener.getsockname()[1]}") as http,
-            http.stream("POST", PATH, json=body, headers={"x-request-id": "r"}) as stream,
+            http.stream("POST", PATH, json=body) as stream,
         ):
+            stem = stream.headers["x-request-id"]
             await anext(line async for line in stream.aiter_lines() if line == "event: response.output_text.delta")
 
         async def is_stored():
-            return (await served.http.get(f"{PATH}/resp_r")).is_success
+            return (await served.http.get(f"{PATH}/resp_{stem}")).is_success
 
         await until(is_stored)
         script.proceed.set()
-        await respond(served, input=[*ASK, {"type": "item_reference", "id": "msg_r_0"}, AGAIN])
+        await respond(served, input=[*ASK, {"type": "item_reference", "id": f"msg_{stem}_0"}, AGAIN])
         await server.stop()
     assert "<|im_start|>assistant\nH" in script.prompts[-1]
 
@@ -147,10 +146,10 @@ async def test_a_malformed_reference_is_refused(fields, param):
         assert (await respond(served, **fields))["error"]["param"] == param
 
 
-async def test_routers_share_responses_through_redis_and_answer_without_it():
+async def test_routers_share_responses_through_redis():
     script = Script("Noon.")
-    async with redis_server() as redis, scripted_workers(script) as workers:
-        settings = workers | {"affinity_redis": redis.url, "response_store": {"shared": True}}
+    async with state_server() as redis, scripted_workers(script) as workers:
+        settings = workers | {"state_redis": redis.url}
         async with frontend(settings, keys=KEYS) as one, frontend(settings, keys=KEYS) as other:
             ada = {"x-api-key": "ada", "x-request-id": "same"}
             first = await respond(one, ada)
@@ -159,17 +158,12 @@ async def test_routers_share_responses_through_redis_and_answer_without_it():
             assert (await one.http.get(f"{PATH}/{second['id']}", headers={"x-api-key": "bob"})).status_code == 404
             assert (await one.http.delete(f"{PATH}/{second['id']}", headers=ada)).status_code == 200
             assert (await other.http.get(f"{PATH}/{second['id']}", headers=ada)).status_code == 404
-            await redis.stop()
-            assert warnings_of(await respond(one, ada)) == [("not_stored", "store")]
-            assert (
-                await one.http.post(PATH, json={"previous_response_id": first["id"]}, headers=ada)
-            ).status_code == 503
 
 
 async def test_a_response_that_ends_while_its_router_drains_can_be_continued_on_another():
     script = Script("High tide is at noon.", pause_after="High tide")
-    async with redis_server() as redis, scripted_workers(script) as workers:
-        settings = workers | {"affinity_redis": redis.url, "response_store": {"shared": True}}
+    async with state_server() as redis, scripted_workers(script) as workers:
+        settings = workers | {"state_redis": redis.url}
         async with running_replica(settings) as leaving, plain_http_client(leaving.url) as http:
             running = asyncio.create_task(http.post(PATH, json={"input": ASK, "temperature": 0}))
             await until(lambda: script.prompts)
@@ -216,28 +210,3 @@ async def test_a_recalled_conversation_survives_a_fallback_and_is_charged_to_the
         assert (first["model"], second["model"]) == ("big", "small")
         assert second["usage"]["input_tokens"] > first["usage"]["total_tokens"]
         assert "budget" in (await turn("z", second["id"]))["error"]["message"]
-
-
-async def test_a_full_memory_takes_from_the_largest_tenant_what_it_used_least_recently():
-    store = MemoryStore(100_000, ttl_s=60)
-    await store.write("small", {"0": b"x"})
-    for number in range(200):
-        await store.write("large", {str(number): bytes(1000)})
-        await store.read("large", ["0"])
-        assert store.num_bytes <= 100_000
-    assert await store.read("small", ["0"]) == [b"x"]
-    assert await store.read("large", ["0", "1", "199"]) == [bytes(1000), None, bytes(1000)]
-    await store.close()
-
-
-async def test_an_entry_expires_after_its_last_use():
-    now = 0
-    store = MemoryStore(100_000, ttl_s=60, clock=lambda: now)
-    await store.write("a", {"used": b"1", "unused": b"2"})
-    now = 59
-    await store.read("a", ["used"])
-    now = 61
-    assert await store.read("a", ["used", "unused"]) == [b"1", None]
-    now = 200
-    assert (await store.read("a", ["used"]), store.num_bytes) == ([None], 0)
-    await store.close()

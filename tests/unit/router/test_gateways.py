@@ -1,6 +1,7 @@
 """What gateways add to a request, which its caller cannot remove, never fails it."""
 
 import asyncio
+import re
 import time
 from contextlib import asynccontextmanager
 
@@ -10,7 +11,7 @@ from paceline.types.response_ids import possible_request_ids
 
 from tests.http_clients import plain_http_client
 from tests.scripted_model import Script, running_replica, scripted_cluster, scripted_workers
-from tests.unit.chat.kit import ASK, warnings_of
+from tests.unit.chat.kit import ASK
 from tests.waiting import PATIENCE_S
 
 PATH = "/v1/chat/completions"
@@ -38,7 +39,8 @@ async def replica(tmp_path, **settings):
 async def test_a_request_id_of_any_form_is_made_safe_and_can_be_looked_up(ids, recorded):
     async with scripted_cluster(Script("Hi.")) as served:
         response = await served.http.post(PATH, json=BODY, headers=[("x-request-id", one) for one in ids])
-    assert (response.headers["x-request-id"], response.json()["id"]) == (recorded, f"chatcmpl-{recorded}")
+    assert response.headers["x-request-id"] == recorded
+    assert re.fullmatch(f"chatcmpl-[0-9a-f]{{16}}~{recorded}", response.json()["id"])
     assert recorded in possible_request_ids(ids[0])
 
 
@@ -79,10 +81,3 @@ async def test_an_idle_connection_is_kept_as_long_as_the_setting_says(tmp_path):
             assert (await reader.read()).startswith(b"HTTP/1.1 200")
         assert time.monotonic() - started >= 0.9
         writer.close()
-
-
-@pytest.mark.parametrize("path", [PATH, "/v1/messages"])
-async def test_a_response_warns_that_an_idempotency_key_is_ignored(path):
-    async with scripted_cluster(Script("Hi.")) as served:
-        response = await served.http.post(path, json=BODY, headers={"Idempotency-Key": "job-42"})
-    assert warnings_of(response.json()) == [("ignored_option", "idempotency-key")]

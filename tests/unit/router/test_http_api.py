@@ -143,7 +143,7 @@ async def test_extension_fields() -> None:
     assert (sampling.top_k, sampling.min_p, sampling.stop_token_ids, sampling.ignore_eos) == (5, 0.1, (3,), True)
     assert (speculation.mode, speculation.max_draft_tokens, speculation.drafter) == (SpeculationMode.FIXED, 3, "ngram")
     assert (request.trace.traceparent, request.trace.tracestate) == (headers["traceparent"], "v=1")
-    assert response.id == "cmpl-mine-1"
+    assert (response.id[:5], response.id.partition("~")[2]) == ("cmpl-", "mine-1")
 
 
 async def test_disconnect_cancels_a_streaming_request() -> None:

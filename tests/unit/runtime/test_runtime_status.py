@@ -16,6 +16,7 @@ ERRORS: list[tuple[PacelineError, grpc.StatusCode, int]] = [
     (errors.Unauthenticated("no API key"), grpc.StatusCode.UNAUTHENTICATED, 401),
     (errors.NotFound("no such model"), grpc.StatusCode.NOT_FOUND, 404),
     (errors.StaleLease("epoch 3 is held"), grpc.StatusCode.FAILED_PRECONDITION, 409),
+    (errors.Conflict("the key has been used"), grpc.StatusCode.ALREADY_EXISTS, 409),
     (Overloaded("the queue is full", retry_after_s=0.25), grpc.StatusCode.RESOURCE_EXHAUSTED, 429),
     (errors.BudgetExceeded("the budget is used", resets_at=2_678_400, now=1), grpc.StatusCode.RESOURCE_EXHAUSTED, 429),
     (errors.DeadlineExceeded("too late"), grpc.StatusCode.DEADLINE_EXCEEDED, 504),

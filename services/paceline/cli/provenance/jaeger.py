@@ -19,7 +19,7 @@ from paceline.runtime.network_settings import BrokenSetting, settings_hint
 from paceline.telemetry import names
 from paceline.terminal.errors import Failure
 from paceline.terminal.tls import url_tls_problem
-from paceline.types.response_ids import possible_request_ids
+from paceline.types.response_ids import has_nonce, possible_request_ids
 
 TIMEOUT_S = 30.0
 MAX_TRACES = 128
@@ -41,7 +41,8 @@ class Span:
 def id_tags(lookup_id: str) -> list[tuple[str, str]]:
     """Return the attributes under which a span may have this ID, the likeliest first."""
     requests = [(names.REQUEST_ID, request_id) for request_id in possible_request_ids(lookup_id)]
-    return [*requests, (names.SESSION_ID, lookup_id), (names.TOOL_CALL_ID, lookup_id)]
+    response = [(names.RESPONSE_ID, lookup_id)] if has_nonce(lookup_id) else []  # other responses share its request id
+    return [*response, *requests, (names.SESSION_ID, lookup_id), (names.TOOL_CALL_ID, lookup_id)]
 
 
 def find_spans(url: str, lookup_id: str, service: str, since: float) -> list[Span]:

@@ -22,6 +22,7 @@ from paceline.router.http.aliases import MODEL_KEYS, ROUND_COUNTER_KEYS, with_al
 from paceline.router.http.body import BodyReader
 from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS, COUNT_TOKENS, Endpoint
 from paceline.router.http.generation import GenerationRoutes
+from paceline.router.http.idempotency import REPLAYED_HEADER
 from paceline.router.http.openapi import DOCS_CSP, docs_html, openapi_document
 from paceline.router.http.page.serving import Page
 from paceline.router.http.requests import ParsedRequest
@@ -49,6 +50,8 @@ _EXPOSED_HEADERS = (
     REQUEST_ID_HEADER,
     "retry-after",
     "retry-after-ms",
+    "x-should-retry",
+    REPLAYED_HEADER,
     *RATE_LIMIT_HEADERS,
     ROUTE_HEADER,
     FALLBACK_HEADER,
@@ -96,6 +99,7 @@ def http_app(
         backend,
         authenticate,
         body_reader,
+        conversations.storage,
         max_tokens=max_tokens,
         unknown_fields=unknown_fields,
         count_warning=count_warning,

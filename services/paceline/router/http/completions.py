@@ -92,7 +92,7 @@ class CompletionBuilder:
         self._request = request
         self._make_reader = make_reader
         self._is_chat = request.messages is not None
-        self._id_prefix = CHAT_PREFIX if self._is_chat else COMPLETION_PREFIX
+        self._id_prefix = (CHAT_PREFIX if self._is_chat else COMPLETION_PREFIX) + request.id_nonce
         self._body_object = "chat.completion" if self._is_chat else "text_completion"
         self._chunk_object = "chat.completion.chunk" if self._is_chat else "text_completion"
         self._created = int(time.time())

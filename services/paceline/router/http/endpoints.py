@@ -28,12 +28,11 @@ class ReadBody(Protocol):
 
 
 class Output(NamedTuple):
-    id_prefix: str
     builder: OutputBuilder
     store: Callable[[], Awaitable[None]] | None = None  # see ``GenerationResponse``
 
 
-MakeOutput = Callable[[CompletionBuilder, ParsedRequest, str], Awaitable[Output]]  # takes the client's request id last
+MakeOutput = Callable[[CompletionBuilder, ParsedRequest], Output]
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,10 +56,8 @@ class Endpoint:
         async with read_body(lambda body: (body, self.parse(body, unknown_fields))) as (body, parsed):
             return parsed, partial(self._output, body)
 
-    async def _output(
-        self, body: Mapping[str, Any], chat: CompletionBuilder, parsed: ParsedRequest, _chosen_id: str
-    ) -> Output:
-        return Output(self.id_prefix, self.builder(chat, parsed, body))
+    def _output(self, body: Mapping[str, Any], chat: CompletionBuilder, parsed: ParsedRequest) -> Output:
+        return Output(self.builder(chat, parsed, body))
 
     def _field_filter(self, unknown_fields: UnknownFields) -> FieldFilter:
         return FieldFilter(unknown_fields, expects_new=self.changes_often)

@@ -1,9 +1,11 @@
 """Turns an HTTP request to any generation endpoint into the router's requests and a response."""
 
 import uuid
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from starlette.requests import ClientDisconnect
 from starlette.requests import Request as HttpRequest
@@ -15,8 +17,10 @@ from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_bagg
 from paceline.router.http.body import BodyReader
 from paceline.router.http.choices import expand_choices
 from paceline.router.http.completions import CompletionBuilder
-from paceline.router.http.endpoints import Endpoint
+from paceline.router.http.endpoints import Endpoint, ReadBody
+from paceline.router.http.idempotency import Attempt, Replay, idempotency_key
 from paceline.router.http.requests import ParsedRequest
+from paceline.router.http.storage.service import Storage
 from paceline.router.http.stream import GenerationResponse
 from paceline.router.http.warning_reporter import CountWarning, WarningReporter
 from paceline.router.tenants.auth import Caller
@@ -25,11 +29,9 @@ from paceline.router.validation import (
     check_logprob_count,
     max_tokens_with_logprobs,
 )
-from paceline.types.errors import InvalidRequest, PacelineError
+from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
 from paceline.types.requests import Delivery, Request
-from paceline.types.response_ids import safe_request_id
-
-_IDEMPOTENCY_HEADERS = frozenset({"idempotency-key", "x-idempotency-key"})
+from paceline.types.response_ids import new_nonce, safe_request_id
 
 
 class GenerationRoutes:
@@ -40,6 +42,7 @@ class GenerationRoutes:
         backend: Backend,
         authenticate: Callable[[HttpRequest], Caller],
         body_reader: BodyReader,
+        storage: Storage,
         *,
         max_tokens: int | None,
         unknown_fields: UnknownFields,
@@ -49,6 +52,7 @@ class GenerationRoutes:
         self._backend = backend
         self._authenticate = authenticate
         self._body_reader = body_reader
+        self._storage = storage
         self._max_tokens = max_tokens
         self._unknown_fields = unknown_fields
         self._warning_reporter = WarningReporter(backend, count_warning)
@@ -64,34 +68,43 @@ class GenerationRoutes:
         request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
         trace = parse_trace_context(headers)
         baggage = parse_baggage(headers)
+        meter = None
         try:
-            meter = await Meter.admit(caller)
+            key = idempotency_key(headers)
+            meter = await (Meter.admit_resume if key else Meter.admit)(caller)  # the first attempt may use up the limit
             max_token_ids = self._backend.longest_context()
             read_body = partial(
                 self._body_reader.read, request, caller.tenant, max_token_ids, has_media=endpoint.has_media
             )
-            requested, make_output = await endpoint.read(read_body, caller, self._unknown_fields)
-            parsed = self._limit_logprobs(requested)
+            attempt = Attempt(self._storage, caller, key) if key else None
+            async with _claiming(read_body, attempt, endpoint, meter) as read:
+                requested, make_output = await endpoint.read(read, caller, self._unknown_fields)
+                chosen_id = header_id or requested.request_id
+                parsed = replace(self._limit_logprobs(requested), id_nonce=new_nonce() if chosen_id else "")
+                output = make_output(CompletionBuilder(parsed, self._backend.token_reader), parsed)
+        except Replay as replay:
+            replay.response.headers.update(caller.rate.headers())
+            return replay.response
         except ClientDisconnect:
             raise
         except Exception as error:  # noqa: BLE001 - like the application's handler, but with these headers
             if isinstance(error, InvalidRequest):
                 rejected = Request(request_id=request_id, tenant=caller.tenant, trace=trace, baggage=baggage)
                 self._backend.record_rejection(rejected, error)
+            elif meter and isinstance(error, Unavailable):  # retries during an outage must not use up the rate limit
+                meter.refund_request()
             ids = dict.fromkeys(endpoint.request_id_headers, request_id)
             return endpoint.error_response(error, ids | caller.rate.headers())
-        for name in _IDEMPOTENCY_HEADERS & headers.keys():
-            parsed.warnings.add("ignored_option", name, "A repeated request is answered and charged again.")
-        chosen_id = header_id or parsed.request_id
-        output = await make_output(CompletionBuilder(parsed, self._backend.token_reader), parsed, chosen_id)
         base = replace(
             caller.identify(parsed.to_request()),
             request_id=chosen_id or request_id,
             trace=trace,
             baggage=baggage,
-            response_id_prefix=output.id_prefix,
+            response_id_prefix=endpoint.id_prefix + parsed.id_nonce,
             delivery=Delivery(is_stream=parsed.stream, by_round=parsed.has_round_events),
         )
+        if attempt is not None:
+            attempt.response_id = base.response_id_prefix + base.request_id
         return GenerationResponse(
             self._backend,
             expand_choices(base, parsed),
@@ -104,6 +117,7 @@ class GenerationRoutes:
             keep_alive_s=self._keep_alive_s,
             on_start=partial(self._warning_reporter.report, endpoint.name, parsed),
             store=output.store,
+            attempt=attempt,
         )
 
     def _limit_logprobs(self, parsed: ParsedRequest) -> ParsedRequest:
@@ -120,3 +134,35 @@ class GenerationRoutes:
             return replace(parsed, sampling=replace(sampling, max_tokens=max_tokens))
         check_logprob_count("logprobs", parsed.num_choices * min(sampling.max_tokens, max_tokens), sampling.logprobs)
         return parsed
+
+
+@asynccontextmanager
+async def _claiming(
+    read_body: ReadBody, attempt: Attempt | None, endpoint: Endpoint, meter: Meter
+) -> AsyncIterator[ReadBody]:
+    """Yield a ``read_body`` that also claims the idempotency key, which is freed if the block fails."""
+    if attempt is None:
+        yield read_body
+        return
+    try:
+        yield partial(_read_and_claim, read_body, attempt, endpoint, meter)
+    except BaseException:
+        await attempt.settle(is_charged=False)
+        raise
+
+
+@asynccontextmanager
+async def _read_and_claim[T](
+    read_body: ReadBody, attempt: Attempt, endpoint: Endpoint, meter: Meter, parse: Callable[[dict[str, Any]], T]
+) -> AsyncIterator[T]:
+    """Claim the key before the endpoint goes on, since a repeated request may refer to what has since been deleted."""
+
+    def inspect_and_parse(body: dict[str, Any]) -> T:
+        attempt.inspect(endpoint.name, body)
+        return parse(body)
+
+    async with read_body(inspect_and_parse) as parsed:
+        await attempt.claim()
+        if meter.refusal is not None:
+            raise meter.refusal
+        yield parsed

@@ -83,6 +83,7 @@ class ParsedRequest:
     has_default_effort: bool = False  # clients send the default of their API to any model, so it gets no warning
     template_kwargs: str = ""  # a JSON object
     request_id: str = ""
+    id_nonce: str = ""  # precedes the request's id within the response's
     grammar_field: str = ""
     prediction: str | None = None
     prompt_options: PromptOptions = DEFAULT_PROMPT_OPTIONS

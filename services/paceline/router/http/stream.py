@@ -13,12 +13,14 @@ from starlette.types import Receive, Scope, Send
 
 from paceline.router.backend import Backend
 from paceline.router.http.choices import ChoiceEvent, generate_choices
+from paceline.router.http.event_stream import HEADERS as STREAM_HEADERS
 from paceline.router.http.event_stream import EventStream
+from paceline.router.http.idempotency import Attempt
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.keep_alive import Write, keeping_alive
 from paceline.router.tenants.meter import Meter
 from paceline.runtime.http.chunk_writer import ChunkWriter
-from paceline.runtime.http.errors import Json, dump
+from paceline.runtime.http.errors import dump
 from paceline.runtime.http.large_json import PIECE_BYTES, LargeJson, dump_pieces
 from paceline.runtime.threads.offload import offload
 from paceline.types.requests import Chunk, Request, RouteChoice, Started, StreamEvent
@@ -88,6 +90,7 @@ class GenerationResponse:
     keep_alive_s: float
     on_start: Callable[[Started], None]  # called with the first one, before the builder sees it
     store: Callable[[], Awaitable[None]] | None = None  # awaited before the ending is sent, and after any response
+    attempt: Attempt | None = None  # if the request has an idempotency key
     _has_started: bool = field(default=False, init=False)
     _awaits_event: bool = field(default=True, init=False)  # all chunks so far are sent, so the builder is free
     _unaudited: bool = field(default=False, init=False)
@@ -100,20 +103,39 @@ class GenerationResponse:
         disconnected = asyncio.ensure_future(_wait_for_disconnect(receive))
         try:
             await asyncio.wait((responding, disconnected), return_when=asyncio.FIRST_COMPLETED)
-            if responding.done():
-                responding.result()
+            if responding.done() or self._outlives_client:
+                await responding
             else:
                 log.debug("request %s: the client disconnected", self.requests[0].request_id)
         finally:
             responding.cancel()
             disconnected.cancel()
-            await asyncio.gather(responding, disconnected, return_exceptions=True)
+            try:
+                await asyncio.gather(responding, disconnected, return_exceptions=True)
+            finally:
+                if self.attempt is not None:
+                    self.attempt.end(is_charged=bool(self.meter.billed_prompts))
             if self.store is not None:
                 await self.store()
 
+    @property
+    def _outlives_client(self) -> bool:
+        """A client that timed out will repeat its idempotency key, and should get the answer that it pays for."""
+        return self.attempt is not None and self.attempt.keeps_answer and self.meter.buffered and self.meter.has_begun
+
+    async def _keep_answer(self, headers: Mapping[str, str], pieces: Sequence[bytes] = ()) -> None:
+        """Store the answer to an idempotency key, before the client has all of it. ``pieces`` are its last bytes."""
+        if self.attempt is not None:
+            for piece in pieces:
+                self.attempt.record(piece)
+            self.attempt.complete(self._identifying_headers() | dict(headers))
+            await self.attempt.settle(is_charged=True)
+
+    def _identifying_headers(self) -> dict[str, str]:
+        return dict.fromkeys(self.request_id_headers, self.requests[0].request_id) | self._route_headers
+
     def _headers(self) -> dict[str, str]:
-        ids = dict.fromkeys(self.request_id_headers, self.requests[0].request_id)
-        return ids | self.meter.rate.headers() | self._route_headers
+        return self._identifying_headers() | self.meter.rate.headers()
 
     def _stream_headers(self) -> dict[str, str]:
         """A keep-alive can precede ``Started``, so the route is taken from each choice's current attempt."""
@@ -122,7 +144,8 @@ class GenerationResponse:
         return self._headers()
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
-        stream = EventStream(send, self._stream_headers, ChunkWriter.of(scope))
+        record = None if self.attempt is None else self.attempt.record
+        stream = EventStream(send, self._stream_headers, ChunkWriter.of(scope), record)
         response = None
         try:
             async with aclosing(generate_choices(self.backend, self.meter)) as events:
@@ -136,6 +159,9 @@ class GenerationResponse:
             else:
                 self.meter.close(failed=True)
                 response = self.error_response(self.parsed.client_error(error), self._headers())
+            if self.attempt is not None:
+                is_waived = self.meter.buffered and self.meter.num_completed < len(self.requests)
+                await self.attempt.settle(is_charged=bool(self.meter.billed_prompts) and not is_waived)
         await (stream.end() if response is None else response(scope, receive, send))
 
     def _add_event(self, index: int, event: StreamEvent) -> None:
@@ -157,23 +183,26 @@ class GenerationResponse:
             if route.failed:
                 self._route_headers[FALLBACK_HEADER] = route.failed[0].reason
 
-    async def _add_edge_event(self, index: int, event: StreamEvent) -> None:
+    async def _add_edge_event(self, index: int, event: StreamEvent, events: AsyncIterator[object]) -> None:
         if self.parsed.echo and isinstance(event, Chunk) and event.index == 0:  # this decodes the prompt
             await offload(self.requests[0].tenant, partial(self._add_event, index, event))
         else:
             self._add_event(index, event)
         if self.store is not None and self.builder.finished:
+            await anext(events, None)  # frees the request's slot, since the write may have to wait
             await self.store()
 
     async def _collect(self, events: AsyncIterator[list[ChoiceEvent]]) -> Response:
         async for batch in events:  # exhaust it: closing it early would count as a cancellation
             for index, event in batch:
-                await self._add_edge_event(index, event)
+                await self._add_edge_event(index, event, events)
         assert self.builder.finished, "the router's events ended without Completed"
         has_logprobs = self.parsed.sampling.logprobs is not None or self.parsed.return_prompt_logprobs
         if not (self.echoes_request or has_logprobs or len(self.requests) > 1):
-            return Json(self._marked(self.builder.body()), headers=self._headers())
-        pieces = await offload(self.requests[0].tenant, lambda: dump_pieces(self._marked(self.builder.body())))
+            pieces = [dump(self._marked(self.builder.body()))]
+        else:
+            pieces = await offload(self.requests[0].tenant, lambda: dump_pieces(self._marked(self.builder.body())))
+        await self._keep_answer({"content-type": LargeJson.media_type}, pieces)
         return LargeJson(pieces, self._headers())
 
     async def _send_stream(self, events: AsyncIterator[list[ChoiceEvent]], stream: EventStream) -> None:
@@ -192,7 +221,7 @@ class GenerationResponse:
                     else:
                         if frames:
                             await write(frames)
-                        await self._add_edge_event(index, event)
+                        await self._add_edge_event(index, event, events)
                         await write(b"")
                         await self._send_edge(partial(self.builder.chunks, index, event), write)
                         stream.flush()
@@ -203,6 +232,8 @@ class GenerationResponse:
         assert self.builder.finished, "the router's events ended without Completed"
         if not self.builder.named_events:
             await stream.write(b"data: [DONE]\n\n")
+        stream.flush()
+        await self._keep_answer(STREAM_HEADERS)
 
     def _output_frames(self, index: int, output: Chunk) -> bytes:
         self._unaudited |= output.unaudited

@@ -21,6 +21,7 @@ _CODES: tuple[tuple[type[Exception], str], ...] = (
     (errors.Unauthenticated, "invalid_api_key"),
     (errors.NotFound, "model_not_found"),
     (errors.StaleLease, "stale_lease"),
+    (errors.Conflict, "conflict"),
     (errors.BudgetExceeded, "insufficient_quota"),
     (errors.Overloaded, "rate_limit_exceeded"),
     (errors.DeadlineExceeded, "timeout"),
@@ -55,6 +56,7 @@ def error_body(error: Exception) -> dict[str, Any]:
     param = None
     if isinstance(error, errors.InvalidRequest):
         param = error.field
+    if isinstance(error, errors.InvalidRequest | errors.Conflict):
         code = error.code or code
     return {"error": {"message": message, "type": status_of(error).kind, "param": param, "code": code}}
 
@@ -72,6 +74,8 @@ def error_headers(error: Exception) -> dict[str, str]:
     if isinstance(error, errors.BudgetExceeded):
         headers[BUDGET_RESET_HEADER] = error.reset_time
         headers["x-should-retry"] = "false"  # OpenAI's and Anthropic's clients otherwise retry a 429 within seconds
+    if isinstance(error, errors.Conflict) and error.retry_after_s is None:
+        headers["x-should-retry"] = "false"  # they also retry a 409
     if isinstance(error, errors.Unauthenticated):
         headers["www-authenticate"] = "Bearer"
     return headers

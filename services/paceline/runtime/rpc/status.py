@@ -24,6 +24,7 @@ _STATUS: tuple[tuple[type[Exception], Status], ...] = (
     (errors.Unauthenticated, Status(grpc.StatusCode.UNAUTHENTICATED, 401, "invalid_request_error")),
     (errors.NotFound, Status(grpc.StatusCode.NOT_FOUND, 404, "invalid_request_error")),
     (errors.StaleLease, Status(grpc.StatusCode.FAILED_PRECONDITION, 409, "invalid_request_error")),
+    (errors.Conflict, Status(grpc.StatusCode.ALREADY_EXISTS, 409, "invalid_request_error")),
     (errors.Overloaded, Status(grpc.StatusCode.RESOURCE_EXHAUSTED, 429, "rate_limit_error")),
     (errors.DeadlineExceeded, Status(grpc.StatusCode.DEADLINE_EXCEEDED, 504, "server_error")),
     (errors.Unavailable, Status(grpc.StatusCode.UNAVAILABLE, 503, "server_error")),

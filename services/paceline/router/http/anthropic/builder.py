@@ -22,6 +22,7 @@ _ERROR_TYPES = {
     400: "invalid_request_error",
     401: "authentication_error",
     404: "not_found_error",
+    409: "invalid_request_error",
     413: "request_too_large",
     429: "rate_limit_error",
     503: "overloaded_error",
@@ -57,6 +58,7 @@ class MessageBuilder:
     named_events = True
 
     def __init__(self, request: ParsedRequest, body: Mapping[str, Any]) -> None:
+        self._id_prefix = MESSAGE_PREFIX + request.id_nonce
         self._warnings = request.warnings
         self._omits_thinking = (body.get("thinking") or {}).get("display") == "omitted"
         streamed_tools = (body.get("stream") and body.get("tools")) or ()
@@ -106,7 +108,7 @@ class MessageBuilder:
         started = self._started
         assert started is not None, "output came before Started"
         self._message = {
-            "id": MESSAGE_PREFIX + started.request_id,
+            "id": self._id_prefix + started.request_id,
             "type": "message",
             "role": "assistant",
             "model": started.model,

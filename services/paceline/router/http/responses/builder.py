@@ -28,11 +28,9 @@ class ResponseBuilder:
         chat: CompletionBuilder,
         request: ParsedRequest,
         request_body: Mapping[str, Any],
-        id_prefix: str = RESPONSE_PREFIX,
         keep: Keep | None = None,
     ) -> None:
         self._chat = chat
-        self._id_prefix = id_prefix
         self._item_suffix = CONTINUATION_SUFFIX if request.prompt_options.chat_ending == "continued" else ""
         self._keep = keep
         self._warnings = request.warnings
@@ -87,13 +85,13 @@ class ResponseBuilder:
         """Store the response, once. A client that stops a stream refers to the items that it got, too."""
         if self._keep is None or not self._output:
             return
+        keep, self._keep = self._keep, None
         if not self.finished:
             usable = [item for item in self._output if item["type"] not in _CALL_PAYLOADS]
-            await self._keep(self._response | {"status": "incomplete", "output": list(map(self._snapshot, usable))})
-        elif not await self._keep(self._response):
+            await keep(self._response | {"status": "incomplete", "output": list(map(self._snapshot, usable))})
+        elif not await keep(self._response):
             self._response["store"] = False
             self._response["paceline"] |= self._warnings.to_json()
-        self._keep = None
 
     def body(self) -> dict[str, Any]:
         return self._response
@@ -152,7 +150,7 @@ class ResponseBuilder:
 
     def _start_response(self, chunk: Mapping[str, Any]) -> None:
         self._response = self._echoed_fields | {
-            "id": chunk["id"].replace(CHAT_PREFIX, self._id_prefix, 1),
+            "id": chunk["id"].replace(CHAT_PREFIX, RESPONSE_PREFIX, 1),
             "object": "response",
             "created_at": chunk["created"],
             "model": chunk["model"],

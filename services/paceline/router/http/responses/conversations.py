@@ -1,35 +1,46 @@
 """Keeps responses, so that later requests can refer to them by ``previous_response_id`` and ``item_reference``.
 
-A response has two entries of JSON: its output items, and everything else with all the input that led to it. A client
-that refers only to items thus never loads a whole conversation, and a chain of responses has no link that could expire.
+Each response is an entry with its whole conversation, whose parts it shares with the other turns (``packing``). So a
+response can be read in one step, and deleting or losing one turn breaks no other.
 
-Only the API key that made a response can read it, because ids can be guessed, and appear in traces and logs.
+Only the API key that made a response can read it, because ids appear in traces and logs.
 """
 
-import json
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from enum import IntEnum
 from typing import Any
 
 from paceline.config.router import RouterConfig
 from paceline.router.http.body import MAX_BODY_BYTES, MAX_BODY_BYTES_WITH_MEDIA
+from paceline.router.http.idempotency import answer_name
+from paceline.router.http.responses.former import FormerResponses
 from paceline.router.http.responses.history import Item, locate_items
-from paceline.router.http.responses.stores import MemoryStore, RedisStore, Store
+from paceline.router.http.storage.packing import Packed, unpack
+from paceline.router.http.storage.service import Retried, Storage
+from paceline.router.http.storage.store import ALL_LINKS, entry_name
 from paceline.router.request_warnings import Warnings
-from paceline.router.shared_state import former_redis_url
 from paceline.router.tenants.auth import Caller
 from paceline.router.validation import check_count
-from paceline.runtime.http.large_json import dump_pieces
 from paceline.runtime.threads.offload import offload
-from paceline.types.errors import Described, InvalidRequest, NotFound, Overloaded, Unavailable, quoted
-from paceline.types.response_ids import RESPONSE_PREFIX, response_id_of_item, unique_response_prefix
+from paceline.types.errors import Described, InvalidRequest, NotFound, Unavailable, quoted
+from paceline.types.response_ids import response_id_of_item
 
-_MAX_SHARE = 4  # one conversation may take this fraction of the memory
+ENDING_WAIT_S = 30.0  # how long the end of a response waits for its write; a restart of Redis takes less
+_MAX_SHARE = 4  # one conversation may take this fraction of its tenant's limit
+_SHARED_FIELDS = ("output", "input", "tools", "text", "metadata")  # other turns repeat them
+_TYPICAL_COMPRESSION = 4
 _REMEDY = (
     "send the whole conversation with `store: false`; in Vercel's AI SDK, set providerOptions: {openai: {store: false}}"
 )
+
+
+class _Extent(IntEnum):
+    """How many links of an entry are read."""
+
+    OUTPUT = 1
+    ITEMS = 2
+    ALL = ALL_LINKS
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,35 +54,52 @@ class Recalled:
 
 
 class Conversations:
-    def __init__(self, config: RouterConfig) -> None:
-        settings = config.response_store
+    def __init__(self, config: RouterConfig, ending_wait_s: float = ENDING_WAIT_S) -> None:
+        self.storage = Storage(config)
+        self._ending_wait_s = ending_wait_s
         self._config = config
-        self._max_bytes = min(settings.memory_bytes // _MAX_SHARE, MAX_BODY_BYTES_WITH_MEDIA)
-        self._store: Store = MemoryStore(settings.memory_bytes, settings.ttl_s)
-        if settings.shared:
-            self._store = RedisStore(former_redis_url(config), config.registry.name, settings.ttl_s)
+        self._former = FormerResponses(config)
+        self._max_bytes = min(self.storage.tenant_bytes // _MAX_SHARE, MAX_BODY_BYTES_WITH_MEDIA)
 
-    def keeps(self, tenant: str) -> bool:
-        return bool(self._max_bytes) and self._config.content_of(tenant) != "hashes"
-
-    async def id_prefix(self, tenant: str, chosen_request_id: str) -> str:
-        """Tracing passes one request id to many calls, whose responses must not replace each other."""
-        with suppress(Unavailable):
-            if await self._store.claim(tenant, f"id/{chosen_request_id}"):
-                return RESPONSE_PREFIX
-        return unique_response_prefix()
+    async def admit(self, caller: Caller, recalled: Recalled) -> bool:
+        """Return whether the response is to be stored. Raises Unavailable if it is, and cannot be."""
+        stores = recalled.body.get("store") is not False and self.storage.keeps_text(caller.tenant)
+        if stores or recalled.history:
+            try:
+                await self._renew_turns(caller, recalled.history, needs_room=stores)
+            except Unavailable as error:
+                if stores:
+                    message = f"the response cannot be stored: {error}; retry, or send `store: false`"
+                    raise Unavailable(message) from None
+        return stores
 
     async def keep(self, caller: Caller, recalled: Recalled, response: Item, warnings: Warnings) -> bool:
         """Store a response and return True, or add a warning."""
-        try:
-            entries = await offload(caller.tenant, partial(_entries, recalled, response))
-            if sum(map(len, entries.values())) <= self._max_bytes:
-                await self._store.write(caller.tenant, {_owned(caller, key): data for key, data in entries.items()})
-                return True
-            reason = f"the conversation exceeds {self._max_bytes} bytes"
-        except (Overloaded, Unavailable) as error:
-            reason = str(error)
-        warnings.add("not_stored", "store", f"No later request can refer to this response, because {reason}.")
+        response = dict(response)  # the caller changes it if the wait ends first
+        packed: Packed | None = None
+        turns: Collection[bytes] = ()
+
+        def pack() -> tuple[Packed, Collection[bytes]]:
+            items = recalled.items
+            name = _name(caller, response["id"])
+            return Packed(name, {**response, "input": items}, _SHARED_FIELDS, caller.key_id), _turns(caller, items)
+
+        async def write() -> None:
+            nonlocal packed, turns
+            if packed is None:
+                packed, turns = await offload(caller.tenant, pack)
+            if packed.num_bytes <= self._max_bytes:
+                await self.storage.write(self.storage.responses_of(caller.tenant), packed, turns)
+
+        writing = Retried(self.storage, write)
+        await writing.wait(self._ending_wait_s)
+        if packed is not None and packed.num_bytes > self._max_bytes:
+            message = f"No later request can refer to this response: the conversation exceeds {self._max_bytes} bytes."
+        elif writing.failure:
+            message = f"This response is not stored yet, and may never be: {writing.failure}."
+        else:
+            return True
+        warnings.add("not_stored", "store", message)
         return False
 
     async def recall(self, caller: Caller, body: Mapping[str, Any]) -> Recalled:
@@ -83,49 +111,53 @@ class Conversations:
             return Recalled(body)
         if not isinstance(previous_id, str):
             raise InvalidRequest("previous_response_id", expected="a string", got=previous_id, code="invalid_type")
-        if (previous := await self._load(caller, previous_id)) is None:
+        if (previous := (await self._load(caller, [previous_id], _Extent.ITEMS)).get(previous_id)) is None:
             raise self._miss(caller.tenant, "previous_response_id", previous_id, "previous_response_not_found")
         return Recalled(body, [*previous["input"], *previous["output"]])
 
     async def get(self, caller: Caller, response_id: str) -> dict[str, Any]:
-        if (response := await self._load(caller, response_id)) is None:
+        if (response := (await self._load(caller, [response_id], _Extent.ALL)).get(response_id)) is None:
             raise NotFound(self._why_missing(caller.tenant, response_id))
-        del response["input"]
+        await self._renew_turns(caller, response.pop("input"), needs_room=False)
         return response
 
     async def delete(self, caller: Caller, response_id: str) -> None:
-        keys = _keys(response_id)
-        if not any(await self._read(caller, keys)):
-            raise NotFound(self._why_missing(caller.tenant, response_id))
-        await self._store.delete(caller.tenant, [*keys, *(_owned(caller, key) for key in keys)])
+        """The response's items stay in the store for as long as a later turn has them in its input."""
+        storage, tenant = self.storage, caller.tenant
+        await storage.texts.delete(storage.answers_of(tenant), answer_name(caller, response_id))
+        is_deleted = await storage.texts.delete(storage.responses_of(tenant), _name(caller, response_id))
+        if not (is_deleted or await self._former.delete(tenant, response_id)):
+            raise NotFound(self._why_missing(tenant, response_id))
 
     async def close(self) -> None:
-        await self._store.close()
+        await self.storage.close()
+        await self._former.close()
 
-    async def _read(self, caller: Caller, keys: Sequence[str]) -> Sequence[bytes | None]:
-        if not self.keeps(caller.tenant):
-            return [None] * len(keys)
-        own = await self._store.read(caller.tenant, [_owned(caller, key) for key in keys])
-        if not caller.key_id or None not in own:
-            return own
-        unowned = await self._store.read(caller.tenant, keys)  # 0.6.0 stored responses for the whole tenant
-        return [first or second for first, second in zip(own, unowned, strict=True)]
+    async def _renew_turns(self, caller: Caller, items: Iterable[Item], *, needs_room: bool) -> None:
+        space = self.storage.responses_of(caller.tenant)
+        await self.storage.texts.renew(space, _turns(caller, items), needs_room=needs_room)
 
-    async def _load(self, caller: Caller, response_id: str) -> dict[str, Any] | None:
-        rest, output = await self._read(caller, _keys(response_id))
-        if rest is None or output is None:
-            return None
-        return await offload(
-            caller.tenant, lambda: {**json.loads(rest), "output": json.loads(output)}, num_bytes=len(rest) + len(output)
+    async def _load(self, caller: Caller, ids: Collection[str], extent: _Extent) -> dict[str, dict[str, Any]]:
+        """Return the responses that exist, by id."""
+        tenant = caller.tenant
+        if not self.storage.keeps_text(tenant):
+            return {}
+        names = {_name(caller, one): one for one in ids}
+        nodes = await self.storage.texts.read(self.storage.responses_of(tenant), list(names), extent)
+        found = await offload(
+            tenant,
+            lambda: {one: unpack(name, nodes, extent) for name, one in names.items() if name in nodes},
+            num_bytes=_TYPICAL_COMPRESSION * sum(map(len, nodes.values())),
         )
+        others = [one for one in ids if one not in found]
+        return found | await self._former.read(tenant, others, only_output=extent is _Extent.OUTPUT)
 
     async def _dereference(self, caller: Caller, items: list[Any]) -> list[Any]:
         references = {index: str(item.get("id")) for index, item in enumerate(items) if _is_reference(item)}
         if not references:
             return items
-        keys = list({_output_key(response_id_of_item(item_id)) for item_id in references.values()})
-        outputs = list(filter(None, await self._read(caller, keys)))
-        known = await offload(caller.tenant, partial(_items_by_id, outputs), num_bytes=sum(map(len, outputs)))
+        responses = await self._load(caller, set(map(response_id_of_item, references.values())), _Extent.OUTPUT)
+        known = {item["id"]: item for response in responses.values() for item in response["output"]}
         seen = {str(item.get("id")) for item in items if isinstance(item, dict) and not _is_reference(item)}
         items = items.copy()
         num_chars = 0
@@ -136,8 +168,8 @@ class Conversations:
                 problem = f"the input has the item {quoted(item_id)} more than once"
                 raise InvalidRequest(f"input.{index}.id", problem=problem, hint="send each item once")
             seen.add(item_id)
-            items[index], size = known[item_id]
-            num_chars += size
+            items[index] = known[item_id]
+            num_chars += _text_length(items[index])
         if num_chars > MAX_BODY_BYTES:  # a small body could otherwise stand for thousands of long items
             expected = f"references to at most {MAX_BODY_BYTES} characters"
             raise InvalidRequest("input", expected=expected, got=Described("more"))
@@ -147,15 +179,14 @@ class Conversations:
         return InvalidRequest(field, problem=self._why_missing(tenant, missing_id), hint=_REMEDY, code=code)
 
     def _why_missing(self, tenant: str, missing_id: str) -> str:
-        if not self.keeps(tenant):
-            cause = "this server stores none of your responses"
-        elif self._config.response_store.shared:
-            cause = "it has expired, or was not stored with this API key"
-        else:
+        if self.storage.keeps_text(tenant):
+            restart = "" if self._config.state_redis else " lost in a restart of the router,"
             cause = (
-                "it has expired, was not stored with this API key, or is on another router "
-                "(see router.response_store.shared)"
+                f"it has expired, or was deleted, displaced by its tenant's newer responses,{restart} "
+                "or not stored with this API key"
             )
+        else:
+            cause = "this server stores none of your responses"
         return f"{quoted(missing_id)} was not found: {cause}"
 
 
@@ -165,16 +196,14 @@ def has_references(body: Mapping[str, Any]) -> bool:
     return body.get("previous_response_id") is not None or (isinstance(items, list) and any(map(_is_reference, items)))
 
 
-def _owned(caller: Caller, key: str) -> str:
-    return f"{caller.key_id}/{key}" if caller.key_id else key
+def _name(caller: Caller, response_id: str) -> bytes:
+    return entry_name(caller.key_id, response_id)
 
 
-def _keys(response_id: str) -> tuple[str, str]:
-    return f"rest/{response_id}", _output_key(response_id)
-
-
-def _output_key(response_id: str) -> str:
-    return f"output/{response_id}"
+def _turns(caller: Caller, items: Iterable[Item]) -> list[bytes]:
+    """Return the names of the responses whose output is among the items, in order."""
+    ids = dict.fromkeys(response_id_of_item(item["id"]) for item in items if isinstance(item.get("id"), str))
+    return [_name(caller, one) for one in ids if one]
 
 
 def _is_reference(item: object) -> bool:
@@ -184,26 +213,6 @@ def _is_reference(item: object) -> bool:
     return item.get("type") == "item_reference" or (not item.get("type") and item.keys() - {"type"} == {"id"})
 
 
-def _items_by_id(outputs: Sequence[bytes]) -> dict[str, tuple[Item, int]]:
-    """Map the id of each stored output item to the item and its number of characters."""
-    return {item["id"]: (item, _text_length(item)) for output in outputs for item in json.loads(output)}
-
-
 def _text_length(item: Item) -> int:
     payload = item.get("arguments") or item.get("input") or ""
     return len(payload) + sum(len(part["text"]) for part in item.get("content", ()))
-
-
-def _entries(recalled: Recalled, response: Item) -> dict[str, bytes]:
-    rest = {**response, "output": [], "input": _with_media_as_text(recalled.items)}
-    values = zip(_keys(response["id"]), (rest, response["output"]), strict=True)
-    return {key: b"".join(dump_pieces(value)) for key, value in values}
-
-
-def _with_media_as_text(value: object) -> object:
-    """Convert base64 media back to strings. In a large body, ``text.media`` has left them as bytes."""
-    if isinstance(value, bytes | memoryview):
-        return str(value, errors="replace")
-    if isinstance(value, dict):
-        return {key: _with_media_as_text(item) for key, item in value.items()}
-    return list(map(_with_media_as_text, value)) if isinstance(value, list) else value

@@ -34,17 +34,16 @@ class _ResponsesEndpoint(Endpoint):
                 parsed = await offload(caller.tenant, parse)
             else:
                 recalled, parsed = Recalled(body), complete
-        if recalled.body.get("store") is False or not self.conversations.keeps(caller.tenant):
+        if not await self.conversations.admit(caller, recalled):
             return parsed, partial(self._output, recalled.body)
         return parsed, partial(self._stored_output, caller, recalled)
 
-    async def _stored_output(
-        self, caller: Caller, recalled: Recalled, chat: CompletionBuilder, parsed: ParsedRequest, chosen_id: str
+    def _stored_output(
+        self, caller: Caller, recalled: Recalled, chat: CompletionBuilder, parsed: ParsedRequest
     ) -> Output:
-        id_prefix = await self.conversations.id_prefix(caller.tenant, chosen_id) if chosen_id else self.id_prefix
         keep = partial(self.conversations.keep, caller, recalled, warnings=parsed.warnings)
-        builder = ResponseBuilder(chat, parsed, recalled.body, id_prefix, keep)
-        return Output(id_prefix, builder, builder.store)
+        builder = ResponseBuilder(chat, parsed, recalled.body, keep)
+        return Output(builder, builder.store)
 
 
 def responses_endpoint(conversations: Conversations) -> Endpoint:

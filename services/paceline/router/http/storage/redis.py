@@ -1,0 +1,71 @@
+"""The ``Store`` that routers share. Each operation is one call of ``store.lua``."""
+
+from collections.abc import Collection, Mapping, Sequence
+from importlib.resources import files
+from itertools import chain
+from typing import Any
+
+from paceline.redis_client.client import RedisClient
+from paceline.router.http.storage import store
+from paceline.router.http.storage.store import Found, Space, data_of, encode_node, entry_name
+from paceline.types.errors import Unavailable
+
+MAXMEMORY_SHARE = 0.85  # the rest is left to budgets, rate limits, receipts and the server's buffers
+_FULL = -1  # a reply
+_MICROSECONDS = 10**6
+_CONSTANTS = {
+    "ADMISSION_SHARE": store.ADMISSION_SHARE,
+    "ALLOCATOR_FACTOR": store.ALLOCATOR_FACTOR,
+    "FULL": _FULL,
+    "KEY_BYTES": store.KEY_BYTES,
+    "MAXMEMORY_SHARE": MAXMEMORY_SHARE,
+    "NODE_OVERHEAD_BYTES": store.NODE_OVERHEAD_BYTES,
+    "ROOM_FACTOR": store.ROOM_FACTOR,
+    "SHRINK_FACTOR": store.SHRINK_FACTOR,
+}
+# The constants share the first line with a comment, so the line numbers in errors are the file's.
+_SCRIPT = "".join(f"local {name} = {value}; " for name, value in _CONSTANTS.items()).encode()
+_SCRIPT += files(__package__).joinpath("store.lua").read_bytes()
+
+
+class RedisStore:
+    def __init__(self, client: RedisClient, cluster_name: str) -> None:
+        self._client = client
+        self._cluster_name = cluster_name
+
+    async def read(self, space: Space, names: Sequence[bytes], num_links: int) -> Mapping[bytes, bytes]:
+        reply = await self._call("read", space, int(num_links), *names)
+        return dict(zip(reply[::2], reply[1::2], strict=True))
+
+    async def renew(self, space: Space, names: Collection[bytes], *, needs_room: bool) -> None:
+        await self._call("renew", space, int(needs_room), *names)
+
+    async def missing(self, space: Space, keys: Sequence[bytes]) -> Sequence[bytes]:
+        return list(await self._call("missing", space, *keys))
+
+    async def write(self, space: Space, name: bytes, nodes: Mapping[bytes, bytes], renewed: Collection[bytes]) -> bool:
+        return bool(await self._call("write", space, name, len(renewed), *renewed, *chain.from_iterable(nodes.items())))
+
+    async def swap(self, space: Space, name: bytes, expected: bytes, data: bytes) -> Found | None:
+        reply = await self._call("swap", space, name, encode_node((), expected), data and encode_node((), data))
+        return Found(data_of(reply[0]), reply[1] / _MICROSECONDS) if reply else None
+
+    async def delete(self, space: Space, name: bytes) -> bool:
+        return bool(await self._call("delete", space, name))
+
+    async def sweep(self, space: Space) -> float | None:
+        left = await self._call("sweep", space)
+        return None if left is None else left / _MICROSECONDS
+
+    async def close(self) -> None:
+        await self._client.close()
+
+    async def _call(self, operation: str, space: Space, *arguments: bytes | int) -> Any:
+        tag = entry_name(self._cluster_name, space.tenant).hex()  # in braces, it puts the keys on one shard
+        keys = [f"paceline-{space.kind}-v2:{{{tag}}}:{part}".encode() for part in ("nodes", "counts", "expiry")]
+        ttl = round(space.ttl_s * _MICROSECONDS)
+        command = ("EVAL", _SCRIPT, len(keys), *keys, operation, space.max_bytes, ttl, *arguments)
+        (reply,) = await self._client.execute_or_raise([command])
+        if reply == _FULL:
+            raise Unavailable("the Redis server for responses is full; its operator can raise its maxmemory")
+        return reply
