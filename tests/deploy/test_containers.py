@@ -105,6 +105,7 @@ def test_the_charts_pods_pass_the_helm_test_over_tls(make_pods: PodFactory, tmp_
     specs = {obj["metadata"]["name"]: spec for obj in objects for spec in pod_specs(obj)}
     pods, test_spec = make_pods(specs), specs.pop("it-paceline-test")
     specs["it-paceline-state"]["containers"][0]["command"].remove("127.0.0.1")  # which these pods share
+    (pods["it-paceline-state"].folder / "data").mkdir()
     for name, spec in specs.items():
         *init_containers, main = containers(spec)
         for container in init_containers:

@@ -152,6 +152,7 @@ def start(pod, objects, name, secrets, gpus):
         main = main | {"command": [*main["command"], *cpu_settings(yaml.safe_load(text))]}
     elif name == "state":
         main["command"].remove("127.0.0.1")  # which these pods share
+        (pod.folder / "data").mkdir()
     pod.run(spec, main, find)
 
 
