@@ -1,7 +1,6 @@
 """What Helm and the API server do with the chart's objects. `tests/acceptance/kubernetes` runs its pods."""
 
 import json
-import subprocess
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,18 +9,22 @@ import pytest
 
 from tests.acceptance.kubernetes.cluster import Cluster
 from tests.acceptance.kubernetes.operations import MISSING_DIGEST
+from tests.compat.releases import unpack_release
 from tests.deploy import helm
 from tests.deploy.helm import CHART, ToolError
 from tests.deploy.test_chart import CUSTOM
 from tests.node import layout
 from tests.node.control import on_node
 from tests.node.requirements import obstacle
-from tests.waiting import until_blocking
+from tests.node.volumes import STORAGE_CLASS
+from tests.waiting import PATIENCE_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.fleet, pytest.mark.usefixtures("node")]
 
 ON_GPU = "--set=pool.model=Qwen/Qwen3-8B,pool.device=nvidia.com/gpu"
-RELEASE_0_4 = "72f6b428"
+RELEASE_0_4, RELEASE_0_6 = "72f6b428", "c02a330d"
+NO_SERVICES = "pool.scaling.replicas=0,router.scaling.replicas=0"
+CLASS_NAME = STORAGE_CLASS["metadata"]["name"]
 
 
 @pytest.fixture(scope="module")
@@ -49,6 +52,19 @@ class IdleRelease(Cluster):
     @property
     def replicas(self) -> int:
         return self.verifiers["replicas"]
+
+    @property
+    def passwords(self) -> dict[str, tuple[str, str]]:
+        """The Secret and the data of each password that routers refer to."""
+        (router,) = self.get("deployment/it-paceline-router")["spec"]["template"]["spec"]["containers"]
+        references = (one["valueFrom"]["secretKeyRef"] for one in router["env"] if one["name"].endswith("_PASSWORD"))
+        return {ref["key"]: (ref["name"], self.get("secret", ref["name"])["data"][ref["key"]]) for ref in references}
+
+    def settled_pod(self, server: str) -> str:
+        """Wait for a Redis server's rollout, and return its pod's uid."""
+        self.kubectl("rollout", "status", f"statefulset/it-paceline-{server}", f"--timeout={PATIENCE_S}s")
+        (pod,) = self.ready_pods(server)
+        return pod.resource["metadata"]["uid"]
 
 
 @pytest.fixture
@@ -79,10 +95,13 @@ def apply_idle(idle: IdleRelease) -> Callable[..., str]:
     return apply
 
 
+def chart_of(release: str, folder: Path) -> Path:
+    unpack_release(release, ["deploy/helm/paceline"], folder)
+    return folder / "deploy/helm/paceline"
+
+
 def test_an_upgrade_from_0_4_keeps_the_engine_and_the_drafters(apply_idle: Callable[..., str], tmp_path: Path) -> None:
-    archive = subprocess.check_output(["git", "archive", f"{RELEASE_0_4}:deploy/helm/paceline"], cwd=helm.ROOT)
-    subprocess.run(["tar", "--extract"], input=archive, cwd=tmp_path, check=True)
-    assert "-cuda" in apply_idle(tmp_path, ON_GPU)
+    assert "-cuda" in apply_idle(chart_of(RELEASE_0_4, tmp_path), ON_GPU)
     for option in ("--reuse-values", ON_GPU, ON_GPU):
         kept = apply_idle(CHART, option)
         assert "-cuda" in kept
@@ -172,3 +191,89 @@ def test_a_surge_router_is_scheduled_where_its_audit_volume_is_attached(idle: Id
     idle.upgrade(f"{settings},image.tag=next")
     until_blocking(lambda: len(nodes_of_routers()) == 2, "the surge router's node")
     assert len(set(nodes_of_routers())) == 1
+
+
+@pytest.mark.parametrize("zones", [{"a": "1", "b": "1", "c": "2"}, {"a": "", "c": ""}], ids=["zones", "no zones"])
+def test_routers_are_spread_although_one_node_has_more_room(idle: IdleRelease, zones: dict[str, str]) -> None:
+    for name, zone in zones.items():
+        labels = {"kubernetes.io/hostname": name, "role": "routers"}
+        labels |= {"topology.kubernetes.io/zone": zone} if zone else {}
+        room = {"cpu": 2, "memory": "4Gi"} if name == "c" else {"cpu": 64, "memory": "256Gi"}
+        idle.apply("Node", name, metadata={"name": name, "labels": labels}, status={"allocatable": room | {"pods": 9}})
+    idle.kubectl("delete", "resourcequota", "no-pods")
+    servers = "redis.mode=none,state.mode=external,state.urlSecret=state"
+    idle.upgrade(f"router.nodeSelector.role=routers,router.scaling.replicas=2,pool.scaling.replicas=0,{servers}")
+
+    def nodes() -> list[str]:
+        return [name for pod in idle.pods("router") if (name := pod.resource["spec"].get("nodeName"))]
+
+    until_blocking(lambda: len(nodes()) == 2, "the routers' nodes")
+    assert nodes().count("c") == 1
+
+
+def test_a_cluster_without_a_default_storage_class_is_refused(idle: IdleRelease) -> None:
+    (is_default,) = STORAGE_CLASS["metadata"]["annotations"]
+    idle.kubectl("annotate", "storageclass", CLASS_NAME, f"{is_default}=false", "--overwrite")
+    try:
+        with pytest.raises(ToolError, match=f"state.storageClass: .* no default StorageClass .* one of {CLASS_NAME},"):
+            idle.upgrade("")
+        idle.upgrade(f"state.storageClass={CLASS_NAME}")
+    finally:
+        idle.kubectl("annotate", "storageclass", CLASS_NAME, f"{is_default}=true", "--overwrite")
+
+
+def test_the_administrator_of_a_namespace_is_told_to_name_the_storage_class(idle: IdleRelease) -> None:
+    idle.kubectl("create", "rolebinding", "owner", "--clusterrole=cluster-admin", "--user=owner")
+    with pytest.raises(ToolError, match=r"state\.storageClass: set it if you may not list StorageClasses"):
+        idle.upgrade("", "--kube-as-user=owner")
+    idle.upgrade(f"state.storageClass={CLASS_NAME}", "--kube-as-user=owner")
+
+
+def test_a_change_to_the_states_volume_is_refused_with_steps_that_work(idle: IdleRelease) -> None:
+    idle.upgrade("")
+    with pytest.raises(ToolError, match=r'state\.storageClass: expected "", which a StatefulSet cannot change'):
+        idle.upgrade("state.storageClass=other")
+    with pytest.raises(ToolError, match=r"state\.gib: expected 8Gi, .* delete statefulset it-paceline-state`"):
+        idle.upgrade("state.gib=16")
+    idle.kubectl("delete", "statefulset", "it-paceline-state")
+    idle.upgrade("state.gib=16")
+
+
+@pytest.mark.parametrize("given", [(), ("redis-password",), ("redis-password", "state-password")])
+def test_passwords_that_an_existing_secret_lacks_are_generated_once(idle: IdleRelease, given: tuple[str]) -> None:
+    idle.apply("Secret", "keys", stringData=dict.fromkeys(given, "given"))
+    idle.upgrade("existingSecret=keys")
+    first = idle.passwords
+    assert {key: secret for key, (secret, _) in first.items()} == {
+        key: "keys" if key in given else "it-paceline-passwords" for key in ("redis-password", "state-password")
+    }
+    idle.upgrade("existingSecret=keys")
+    assert idle.passwords == first
+
+
+@either_apply
+@pytest.mark.parametrize("values", ["--reuse-values", "--set=redis.mode=trial", "--set=redis.memoryMib=64"])
+def test_neither_an_upgrade_from_0_6_nor_its_rollback_restarts_the_server_with_its_budgets(
+    idle: IdleRelease, values: str, apply: str, tmp_path: Path
+) -> None:
+    idle.kubectl("delete", "resourcequota", "no-pods")
+    idle.helm("install", "it", chart_of(RELEASE_0_6, tmp_path), f"--set=redis.mode=trial,{NO_SERVICES}", apply)
+    before = idle.settled_pod("redis")
+    idle.upgrade(NO_SERVICES, values)
+    assert idle.settled_pod("redis") == before
+    assert idle.get("service/it-paceline-cache")["spec"]["clusterIP"] != "None"
+    idle.helm("rollback", "it")
+    assert idle.settled_pod("redis") == before
+
+
+@pytest.mark.parametrize(("options", "servers"), [((), ["redis", "state"]), (("--reuse-values",), ["state"])])
+def test_an_upgrade_from_0_6_starts_servers_that_its_secret_has_no_password_for(
+    idle: IdleRelease, options: tuple[str], servers: list[str], tmp_path: Path
+) -> None:
+    idle.kubectl("delete", "resourcequota", "no-pods")
+    idle.apply("Secret", "keys")
+    idle.helm("install", "it", chart_of(RELEASE_0_6, tmp_path), f"--set=existingSecret=keys,{NO_SERVICES}")
+    idle.helm("upgrade", "it", CHART, *options)
+    assert sorted(idle.passwords) == [f"{server}-password" for server in servers]
+    for server in servers:
+        assert idle.settled_pod(server)
