@@ -128,15 +128,15 @@ class FakeEngine:
                 self.states.write(slot, [number for number in numbers if number != _UNWRITTEN])
 
     def reserve(self, session_id: str, max_len: int) -> bool:
-        if max_len > _CONTEXT_LENGTH:
-            raise context_exceeded(max_len, _CONTEXT_LENGTH)
+        if max_len > self._info.context_length:
+            raise context_exceeded(max_len, self._info.context_length)
         new_pages = self._table.reserve(session_id, max_len)
         self._pages_to_clear.update(new_pages or ())
         return new_pages is not None
 
     def admit(self, request: KvRequest) -> int | None:
-        if request.max_len > _CONTEXT_LENGTH:
-            raise context_exceeded(request.max_len, _CONTEXT_LENGTH)
+        if request.max_len > self._info.context_length:
+            raise context_exceeded(request.max_len, self._info.context_length)
         admission = self._table.admit(request, make_salt(self._info.numerics_class, request.cache_scope, page=PAGE))
         if admission is None:
             return None
@@ -146,7 +146,9 @@ class FakeEngine:
         return admission.reused
 
     def fork(self, parent_id: str, fork_id: str, length: int, max_len: int) -> bool:
-        new_pages = self._table.fork(parent_id, fork_id, length, max_len) if max_len <= _CONTEXT_LENGTH else None
+        new_pages = (
+            self._table.fork(parent_id, fork_id, length, max_len) if max_len <= self._info.context_length else None
+        )
         if new_pages is None:
             return False
         self._pages_to_clear.update(new_pages)
