@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from paceline.scaling.capacity_simulator.simulation import Scaler
-from paceline.scaling.planning.planner import Decision, Reason
-from paceline.scaling.planning.signals import Observation, ratio
+from paceline.scaling.planning.decision import Decision, Reason
+from paceline.scaling.planning.observation import Observation, ratio
 from paceline.types.workers import Side
 
 MAX_WORKERS = 32  # per pool

@@ -96,7 +96,7 @@ async def time_starts(cluster: AutoscaledCluster, start_time: StartTime) -> None
 def simulated_share(cluster: AutoscaledCluster, arrivals: Arrivals, start_s: float, *, latency_targets: bool) -> float:
     goals = cluster.config.goals
     scenario = Scenario(
-        profile=cluster.config.profile,
+        profile=cluster.profile,
         goals=goals.model_copy(update={"verifiers": goals.verifiers.model_copy(update={"start_s": start_s})}),
         verifiers=SPEC.verifiers,
         drafts=0,

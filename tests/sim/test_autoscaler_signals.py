@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 from paceline.router.metrics import RouterMetrics
 from paceline.scaling.autoscaler.scraping import ActivityTracker
-from paceline.scaling.planning.settings import Goals, Profile
-from paceline.scaling.planning.signals import Forecast
+from paceline.scaling.planning.performance import Performance
+from paceline.scaling.planning.settings import Profile
 from paceline.telemetry.registry import MetricRegistry
 
 from tests.sim.cluster import Cluster
@@ -21,13 +21,13 @@ SHORT_OUTPUTS = replace(AUTO, sessions=160, arrivals_s=12, output=(12, 13))
 def test_the_forecast_follows_a_drafter_whether_or_not_its_drafts_are_verified(quality, profiled, lowest, highest):
     metrics = RouterMetrics(MetricRegistry(), "beside")
     cluster = Cluster(0, replace(SHORT_OUTPUTS, draft_quality=quality), [metrics.rounds_ended])
-    tracker, forecast = ActivityTracker(), Forecast(Profile(acceptance=(profiled,)), Goals())
+    tracker, performance = ActivityTracker(), Performance(Profile(acceptance=(profiled,)))
 
     def scrape():
         if activity := tracker.update({"router": {"0": metrics.pages()["/metrics"]()}}, cluster.world.now):
-            forecast.add(activity, start_s=90)
+            performance.add(activity, context_tokens=0, has_draft_workers=True)
         cluster.world.after(INTERVAL_S, scrape)
 
     scrape()
     cluster.run()
-    assert lowest <= forecast.perf_model().survival[0] <= highest
+    assert lowest <= performance.model().survival[0] <= highest

@@ -13,7 +13,7 @@ from importlib import metadata
 
 from paceline.config.router import VllmNames
 from paceline.redis_client.availability import unavailable_by_use
-from paceline.router.rounds.counters import WorkerState
+from paceline.router.rounds.counters import QueueTotals, WorkerState
 from paceline.router.router import Router
 from paceline.runtime.rpc.breaker import BreakerState
 from paceline.runtime.rpc.status import status_of
@@ -169,8 +169,7 @@ class RouterMetrics:
         self._running.set(stats.under_way)
         self._waiting.set(stats.waiting)
         for totals in stats.overload_queues:
-            scalar(metrics.OVERLOAD_REQUESTS, totals.model, totals.stage).advance_to(totals.requests)
-            scalar(metrics.OVERLOAD_TOKENS, totals.model, totals.stage).advance_to(totals.prefill_tokens)
+            _record_queue(totals, scalar)
         scalar(metrics.MISSED_DRAFTS).advance_to(stats.rounds.missed_drafts)
         scalar(metrics.LATE_DRAFT_TOKENS).advance_to(stats.rounds.late_draft_tokens)
         scalar(metrics.AHEAD_ROUNDS, AheadOutcome.HIT.value).advance_to(stats.rounds.ahead_hits)
@@ -242,6 +241,13 @@ class _ModelSeries:
         self.committed = {
             source: registry.scalar(metrics.COMMITTED_TOKENS, model_id, source.name.lower()) for source in TokenSource
         }
+
+
+def _record_queue(totals: QueueTotals, scalar: Callable[..., Scalar]) -> None:
+    scalar(metrics.OVERLOAD_REQUESTS, totals.model, totals.stage).advance_to(totals.requests)
+    scalar(metrics.OVERLOAD_TOKENS, totals.model, totals.stage).advance_to(totals.prefill_tokens)
+    if totals.stage == "offered":
+        scalar(metrics.HELD, totals.model).set(totals.held)
 
 
 def _record_worker(state: WorkerState, scalar: Callable[..., Scalar]) -> None:

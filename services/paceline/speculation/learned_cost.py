@@ -42,6 +42,10 @@ class LearnedCostCurve(CostCurve):
         """Return the points to send with a step, if any. The first steps correct the most, so each of them reports."""
         if step_id > REPORT_INTERVAL and step_id % REPORT_INTERVAL:
             return ()
+        return self.knots()
+
+    def knots(self) -> tuple[tuple[int, float], ...]:
+        """Return the rows and seconds at which the curve can bend."""
         knots = zip(self._rows, self._seconds, strict=True)
         return tuple((int(rows), self._scale * seconds) for rows, seconds in knots)
 

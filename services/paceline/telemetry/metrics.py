@@ -84,6 +84,12 @@ RUNNING = _gauge("paceline_requests_running", "Requests that are running.", "pac
 WAITING = _gauge(
     "paceline_requests_waiting", "Requests waiting for admission, or held for a verifier.", "paceline_requests_waiting"
 )
+HELD = _gauge(
+    "paceline_overload_queue_held_requests",
+    "With a latency target: the waiting requests that are held until a verifier has room.",
+    "sum(paceline_overload_queue_held_requests)",
+    ("model",),
+)
 OVERLOAD_REQUESTS = _counter(
     "paceline_overload_queue_requests_total",
     "With a latency target: requests that were offered to the verifiers, and those that were placed on one.",
@@ -332,6 +338,25 @@ STEPS = _histogram(
     "Duration of the target model's steps.",
     "histogram_quantile(0.95, sum by (le) (rate(paceline_step_seconds_bucket[5m])))",
     buckets=SHORT_BUCKETS_S,
+    services=("verifier",),
+)
+STEP_COST = _gauge(
+    "paceline_step_cost_seconds",
+    "Expected duration of a step with this many tokens, as measured at start-up and corrected while serving.",
+    "avg by (rows) (paceline_step_cost_seconds)",
+    ("rows",),
+    services=("verifier",),
+)
+STEP_ROWS_LIMIT = _gauge(
+    "paceline_step_rows_limit",
+    "Most tokens in a step, or 0 if the engine schedules its own steps, as vLLM does.",
+    "min(paceline_step_rows_limit)",
+    services=("verifier",),
+)
+SESSIONS_LIMIT = _gauge(
+    "paceline_sessions_limit",
+    "Most sessions that the verifier opens.",
+    "sum(paceline_sessions_limit)",
     services=("verifier",),
 )
 STEP_ROWS = _counter(

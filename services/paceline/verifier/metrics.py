@@ -8,6 +8,7 @@ from paceline.redis_client.availability import unavailable_by_use
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import render
 from paceline.telemetry.registry import MetricRegistry
+from paceline.types.capabilities import NATIVE
 from paceline.types.facts import StepRun
 from paceline.verifier.verifier import Verifier
 
@@ -29,6 +30,9 @@ class VerifierMetrics:
         self._kv_free = registry.scalar(metrics.KV_TOKENS, "free")
         self._cache_bytes = registry.scalar(metrics.CACHE_BYTES)
         self._cache_events = cache(partial(registry.scalar, metrics.CACHE_RECORDS))
+        registry.scalar(metrics.SESSIONS_LIMIT).set(verifier.limits.max_open_sessions)
+        is_native = verifier.info.capabilities.engine == NATIVE
+        registry.scalar(metrics.STEP_ROWS_LIMIT).set(verifier.limits.step_tokens if is_native else 0)
         registry.scalar(metrics.BUILD_INFO, "verifier", metadata.version("paceline")).set(1)
 
     def record_step(self, run: StepRun) -> None:
@@ -48,6 +52,8 @@ class VerifierMetrics:
         self._waiting.set(verifier.num_waiting_rounds)
         self._kv_held.set(kv_held)
         self._kv_free.set(verifier.info.kv_tokens - kv_held)
+        for rows, step_s in verifier.step_costs:
+            self._registry.scalar(metrics.STEP_COST, str(rows)).set(step_s)
         for tier, counts in (self._tiers.counters() if self._tiers is not None else {}).items():
             for event, count in counts.items():
                 if event == "bytes":

@@ -106,6 +106,11 @@ class Verifier(ABC):
         return len(self._table)
 
     @property
+    def step_costs(self) -> tuple[tuple[int, float], ...]:
+        """The (tokens, seconds) of steps, as learned so far."""
+        return self._curve.knots()
+
+    @property
     @abstractmethod
     def num_used_kv_tokens(self) -> int:
         """The number of KV cache positions allocated to sessions."""

@@ -94,8 +94,7 @@ def test_wrong_settings_are_refused_before_the_model_is_read(setting, field):
 )
 def test_the_defaults_follow_the_models_speed(step_s, line, itl_ms):
     verifier = VerifierInfo("", "", "", "", 2, 16, "", cost_curve=((1, step_s), (64, 2 * step_s)))
-    config = autoscaler_config(spec_of(f"fake --set autoscaler.profile.k=2 {line}"), verifier, start_s=40)
-    assert (config.profile.step_ms[0], config.profile.k) == ((1, 1e3 * step_s), 2)
+    config = autoscaler_config(spec_of(f"fake {line}"), verifier, start_s=40)
     assert (config.goals.itl_ms, config.goals.verifiers.start_s) == (itl_ms, 40)
 
 

@@ -23,7 +23,7 @@ from paceline.scaling.autoscaler.leader import LEASE_DURATION_S, STATE_ANNOTATIO
 from paceline.scaling.autoscaler.scraping import ActivityTracker, Scraper, Scrapes
 from paceline.scaling.autoscaler.service import OTHER_OWNER_HOLD_S, Autoscaler
 from paceline.scaling.autoscaler.settings import AutoscalerConfig, ScaledPool
-from paceline.scaling.planning.planner import Decision
+from paceline.scaling.planning.decision import Decision
 from starlette.responses import RedirectResponse
 from starlette.types import Receive, Scope, Send
 
@@ -190,8 +190,8 @@ async def test_metrics_missing_for_ten_minutes_hold_the_pools_and_then_bring_the
 @pytest.mark.parametrize(
     "sample",
     [
-        "requests_waiting NaN",
-        "requests_waiting -5",
+        "overload_queue_held_requests NaN",
+        "overload_queue_held_requests -5",
         "step_seconds_sum 1e6",
         "committed_tokens_total 1e12",
         "requests_total +Inf",
@@ -205,7 +205,7 @@ async def test_an_implausible_metric_changes_nothing(cluster: FakeCluster, sampl
 
 
 async def test_a_queue_of_requests_that_were_aborted_decays(cluster: FakeCluster) -> None:
-    cluster.extra, cluster.rate = "paceline_requests_waiting 500\n", 0
+    cluster.extra, cluster.rate = "paceline_overload_queue_held_requests 500\n", 0
     await cluster.run(10)
     assert cluster.size() <= 4 * 3
     await cluster.run(600)
@@ -254,7 +254,8 @@ async def test_budget_savings_survive_a_restart(cluster: FakeCluster) -> None:
 async def test_the_reserve_for_bursts_survives_a_restart(
     cluster: FakeCluster, downtime_s: float, is_kept: bool
 ) -> None:
-    cluster.restart_autoscaler(burst_quantile=0.85)
+    goals = {"burst_quantile": 0.85, "burst_window_s": 3600}
+    cluster.restart_autoscaler(**goals)
     for cluster.rate, seconds in ((1, 100), (30, 40), (1, 200)):
         await cluster.run(seconds)
     reserve = cluster.size()
@@ -262,7 +263,7 @@ async def test_the_reserve_for_bursts_survives_a_restart(
     assert "provisioning for recent bursts" in cluster.decisions[-1][1].evidence
     await cluster.save_state()
     cluster.now += downtime_s
-    assert cluster.restart_autoscaler(burst_quantile=0.85).saved_state() is None, "it would overwrite the stored state"
+    assert cluster.restart_autoscaler(**goals).saved_state() is None, "it would overwrite the stored state"
     await cluster.run(200)
     assert cluster.size() == (reserve if is_kept else 1)
 
@@ -313,7 +314,7 @@ async def test_api_server_errors_are_reported_and_retried(cluster: FakeCluster) 
 
 async def test_a_dry_run_exports_sizes_for_keda_and_hpa(cluster: FakeCluster) -> None:
     cluster.restart_autoscaler("export", policy="threshold")
-    cluster.extra = "paceline_requests_waiting 200\n"
+    cluster.extra = "paceline_overload_queue_held_requests 200\n"
     assert ((await cluster.run(150))[-1], cluster.size()) == ("dry_run", 3)
     series = 'paceline_autoscaler_desired_replicas{deployment="verifier"}'
     assert f"{series} 6" in cluster.scaler.render_metrics()
@@ -355,6 +356,17 @@ async def test_the_standby_takes_over_only_after_the_leader_stops_acting(cluster
     with pytest.raises(KubeError):
         await acting(first)
     assert await acting() == [False, False]
+
+
+async def test_the_lease_is_deleted_with_the_verifiers_deployment(cluster: FakeCluster) -> None:
+    cluster.api.put("leases", {"metadata": {"name": "lease"}})  # as earlier releases left it
+    cluster.api.put("deployments", {"metadata": {"name": "verifier", "uid": "7"}, "spec": {"replicas": 1}})
+    pools = Deployments(AutoscalerConfig(verifiers=ScaledPool(deployment="verifier")), cluster.kube)
+    assert pools.lease_owner is None
+    await pools.sizes()
+    await LeaderElector(cluster.kube, "lease", "a", lambda: 0.0).campaign(owner=pools.lease_owner)
+    owner = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "verifier", "uid": "7"}
+    assert cluster.api.objects["leases"]["lease"]["metadata"]["ownerReferences"] == [owner]
 
 
 async def test_the_loser_of_a_lease_race_does_not_lead(cluster: FakeCluster) -> None:

@@ -34,7 +34,7 @@ def events(cluster: FakeCluster) -> list[tuple[str, str]]:
 @pytest.mark.parametrize("settings", [{}, {"policy": "threshold"}, {"mode": "export"}, {"drafts_pool": ""}])
 async def test_a_full_verifier_pool_is_a_limit_until_the_load_falls(cluster: FakeCluster, settings) -> None:
     cluster.restart_autoscaler(verifiers={"max": 3}, **settings)
-    cluster.rate, cluster.extra = 20, "paceline_requests_waiting 400\n"
+    cluster.rate, cluster.extra = 20, "paceline_overload_queue_held_requests 400\n"
     assert (await cluster.run(40), cluster.size()) == (["no_metrics", "limit"], 3)
     assert needed(cluster)["verifier"] > 3
     assert re.search(rf"\(limit\): the load needs {needed(cluster)['verifier']:.0f} verifiers.* is 3", summary(cluster))
@@ -104,7 +104,7 @@ async def test_a_reserve_says_when_it_ends_and_is_no_limit(cluster: FakeCluster)
 async def test_waiting_requests_are_a_limit_although_no_more_arrive(cluster: FakeCluster) -> None:
     cluster.restart_autoscaler(burst_quantile=0.85, verifiers={"max": 3, "start_s": 10})
     await cluster.run(30)
-    cluster.rate, cluster.extra = 30, "paceline_requests_waiting 300\n"
+    cluster.rate, cluster.extra = 30, "paceline_overload_queue_held_requests 300\n"
     await cluster.run(20)
     cluster.rate = 0
     assert await cluster.run(20) == ["limit"]

@@ -8,15 +8,16 @@ from paceline.scaling.capacity_simulator.scenario import Scenario
 from paceline.scaling.capacity_simulator.simulation import simulate
 from paceline.scaling.capacity_simulator.workload import Arrivals
 from paceline.scaling.planning.arrivals import ArrivalForecast
-from paceline.scaling.planning.settings import Goals, Profile
-from paceline.scaling.planning.signals import Activity, Forecast
+from paceline.scaling.planning.observation import Activity
+from paceline.scaling.planning.settings import Goals
+from paceline.scaling.planning.signals import Forecast
 from paceline.types.workers import Side
 
 from bench.scaling.bursts import Bursts
 
 
 def expected_rate(ttft_s: float) -> float:
-    forecast = Forecast(Profile(), Goals())
+    forecast = Forecast(Goals())
     activity = Activity(duration_s=10, arrived=100, started=100, ttft_sum_s=100 * ttft_s)
     forecast.add(activity, 90)
     return forecast.demand().requests_per_s
@@ -56,7 +57,12 @@ def test_a_burst_of_one_interval_is_not_averaged_away() -> None:
 
 
 def test_the_reserve_ends_with_the_window() -> None:
-    assert [forecast_after(burst(30) + [0] * idle).burst_rate() for idle in (350, 360)] == [30, 0]
+    assert [forecast_after(burst(30) * 2 + [0] * idle).burst_rate() for idle in (320, 360)] == [30, 0]
+
+
+def test_a_burst_that_does_not_recur_is_forgotten_sooner_unless_the_window_is_set() -> None:
+    assert [forecast_after(burst(30) + [0] * idle).burst_rate() for idle in (80, 90)] == [30, 0]
+    assert forecast_after(burst(30) + [0] * 350, burst_window_s=3600).burst_rate() == 30
 
 
 def test_steady_traffic_outweighs_a_single_spike() -> None:
@@ -107,7 +113,7 @@ def test_with_latency_targets_an_overload_makes_only_the_excess_late() -> None:
 
 
 def test_the_pool_is_sized_for_the_long_prompts_that_are_held_too() -> None:
-    forecast = Forecast(Profile(), Goals())
+    forecast = Forecast(Goals())
     for observation in simulate(Scenario(verifiers=1, latency_targets=True), arrivals=sudden_spike(1)).observations:
         forecast.add(observation.activity, 90)
     assert forecast.demand().prefill_tokens == pytest.approx(1000, rel=0.1)

@@ -3,9 +3,10 @@
 import pytest
 from paceline.scaling.capacity_simulator.scenario import Scenario
 from paceline.scaling.capacity_simulator.simulation import simulate
-from paceline.scaling.planning.planner import Planner, Reason
+from paceline.scaling.planning.decision import Reason
+from paceline.scaling.planning.observation import PoolSize
+from paceline.scaling.planning.planner import Planner
 from paceline.scaling.planning.settings import Goals, Profile
-from paceline.scaling.planning.signals import PoolSize
 from paceline.scaling.planning.start_time import StartTime
 
 

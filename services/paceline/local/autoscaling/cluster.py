@@ -25,8 +25,9 @@ from paceline.scaling.autoscaler.endpoint import check_endpoint, serving
 from paceline.scaling.autoscaler.scraping import ROUTER, Scraper, Scrapes
 from paceline.scaling.autoscaler.service import Autoscaler
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
-from paceline.scaling.planning.planner import Decision
-from paceline.scaling.planning.signals import PoolSize
+from paceline.scaling.planning.decision import Decision
+from paceline.scaling.planning.observation import PoolSize
+from paceline.scaling.planning.settings import Profile
 from paceline.telemetry.provider import setup
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest, Unavailable
@@ -85,6 +86,11 @@ class AutoscaledCluster(LocalCluster):
         await super().stop()
         if self._own_registry is not None:
             await self._own_registry.stop()
+
+    @property
+    def profile(self) -> Profile:
+        """The workers' performance, as far as they have reported it."""
+        return self._scaler.profile
 
     async def pool_sizes(self) -> dict[Side, PoolSize]:
         desired = await self._pools.sizes()

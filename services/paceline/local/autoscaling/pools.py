@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from paceline.local.child import Child, ChildState, ProcessSpec, StartFailed
 from paceline.local.supervisor import Supervisor
-from paceline.scaling.planning.planner import Decision
+from paceline.scaling.planning.decision import Decision
 from paceline.scaling.planning.settings import Goals
 from paceline.types.workers import Side
 

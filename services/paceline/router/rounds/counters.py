@@ -147,6 +147,7 @@ class QueueTotals:
     stage: str  # offered or placed
     requests: int = 0
     prefill_tokens: int = 0  # as expected on arrival
+    held: int = 0  # the offered ones that still wait
 
 
 @dataclass(frozen=True, slots=True)

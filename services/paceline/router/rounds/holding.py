@@ -3,7 +3,9 @@
 A held session is unknown to the other parts of the state machine and to the workers.
 """
 
+from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from paceline.placement.fair_queue import FairQueue
@@ -30,7 +32,7 @@ class Holding:
     ) -> None:
         self.tickets: dict[str, Ticket] = {}  # by session id
         self.sessions: dict[Ticket, Session] = {}
-        self.totals: dict[tuple[str, str], QueueTotals] = {}
+        self._totals: dict[tuple[str, str], QueueTotals] = {}
         self._state = state
         self._queue = queue
         self._leases = leases
@@ -59,6 +61,10 @@ class Holding:
         ticket = self.tickets.pop(session_id)
         self._queue.leave(ticket)
         return self.sessions.pop(ticket)
+
+    def totals(self) -> tuple[QueueTotals, ...]:
+        held = Counter((session.model.model_id, "offered") for session in self.sessions.values())
+        return tuple(replace(totals, held=held[key]) for key, totals in self._totals.items())
 
     def step_ended(self, verifier: KnownVerifier, facts: Sequence[RoundFact], now: float) -> None:
         """Measure the verifier's inter-token latency, and give it what it has room for."""
@@ -122,9 +128,9 @@ class Holding:
         self._state.actions.events.append((session_id, error))
 
     def _count(self, model: str, stage: str, ticket: Ticket) -> None:
-        earlier = self.totals.get((model, stage)) or QueueTotals(model, stage)
+        earlier = self._totals.get((model, stage)) or QueueTotals(model, stage)
         num_tokens = earlier.prefill_tokens + ticket.expected_tokens
-        self.totals[model, stage] = QueueTotals(model, stage, earlier.requests + 1, num_tokens)
+        self._totals[model, stage] = QueueTotals(model, stage, earlier.requests + 1, num_tokens)
 
     def _candidates(self, now: float, ticket: Ticket) -> list[VerifierLoad]:
         return [verifier.load for verifier in self._verifiers.candidates(self.sessions[ticket], now)]

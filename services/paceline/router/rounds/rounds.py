@@ -84,7 +84,7 @@ class Rounds:
             self._holding = Holding(state, queue, self._leases, self._verifiers, self._start_session)
 
     def queue_totals(self) -> tuple[QueueTotals, ...]:
-        return tuple(self._holding.totals.values()) if self._holding else ()
+        return self._holding.totals() if self._holding else ()
 
     def watch_queue(self, now: float) -> None:
         """Call this when a ticket begins to wait for a slot."""

@@ -14,7 +14,7 @@ from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.scaling.autoscaler.leader import read_saved_state
 from paceline.scaling.autoscaler.pools import PoolError
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
-from paceline.scaling.planning.planner import Decision, Reason
+from paceline.scaling.planning.decision import Decision, Reason
 from paceline.scaling.planning.state import PlannerState
 from paceline.types.workers import Side
 
@@ -43,6 +43,12 @@ class Deployments:
         self._scales: dict[Side, Object] = {}  # scale subresources, as last read
         self._warn = RateLimitedLogger(log)
 
+    @property
+    def lease_owner(self) -> Object | None:
+        """The verifiers' Deployment, once it has been read."""
+        reference = self._reference(Side.VERIFIER)
+        return reference if reference["uid"] else None
+
     async def saved_state(self) -> PlannerState | None:
         with _as_pool_error():
             saved = await read_saved_state(self._kube, self._lease)
@@ -70,13 +76,16 @@ class Deployments:
         except KubeError as error:
             self._warn("failed to create a Kubernetes event: %s", error)
 
+    def _reference(self, side: Side) -> Object:
+        uid = self._scales.get(side, {}).get("metadata", {}).get("uid", "")
+        return {"apiVersion": "apps/v1", "kind": "Deployment", "name": self._names[side], "uid": uid}
+
     def _event(self, decision: Decision) -> Object:
         side = decision.change[0] if decision.change else Side.VERIFIER
         name = self._names[side]
-        deployment = {"apiVersion": "apps/v1", "kind": "Deployment", "name": name, "namespace": self._kube.namespace}
         return {
             "metadata": {"generateName": f"{name}-"},
-            "involvedObject": deployment | {"uid": self._scales.get(side, {}).get("metadata", {}).get("uid", "")},
+            "involvedObject": self._reference(side) | {"namespace": self._kube.namespace},
             "type": "Normal" if decision.reason in _NORMAL else "Warning",
             "reason": decision.reason.title().replace("_", ""),
             "message": str(decision),

@@ -8,6 +8,7 @@ machines. A leader acts only for half the duration, counted from before its last
 finished before another candidate can take over.
 
 Each renewal also stores the leader's state in an annotation, which needs no further permission and has only one writer.
+It also names an owner, so that Kubernetes deletes the Lease when the pools are uninstalled.
 """
 
 import math
@@ -50,8 +51,8 @@ class LeaderElector:
     def is_leader(self) -> bool:
         return self._clock() < self._leader_until
 
-    async def campaign(self, state: str | None = None) -> None:
-        """Acquire or renew the Lease if possible, and then store ``state``, if given. Raises KubeError."""
+    async def campaign(self, state: str | None = None, owner: Object | None = None) -> None:
+        """Acquire or renew the Lease if possible, and store ``state`` and ``owner``, if given. Raises KubeError."""
         started_at = self._clock()
         lease = await _read(self._kube, self._name)
         if lease != self._lease:
@@ -61,7 +62,7 @@ class LeaderElector:
         if holder != self._identity:
             self._leader_until = -math.inf
         free = holder in {None, "", self._identity} or started_at >= self._lease_changed_at + LEASE_DURATION_S
-        if free and await self._write(self._identity, state):
+        if free and await self._write(self._identity, state, owner):
             self._leader_until = started_at + LEASE_DURATION_S / 2
 
     async def resign(self) -> None:
@@ -70,13 +71,15 @@ class LeaderElector:
             self._leader_until = -math.inf
             await self._write("")
 
-    async def _write(self, holder: str, state: str | None = None) -> bool:
+    async def _write(self, holder: str, state: str | None = None, owner: Object | None = None) -> bool:
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec = {"holderIdentity": holder, "leaseDurationSeconds": LEASE_DURATION_S, "renewTime": now}
         method, path = ("PUT", f"leases/{self._name}") if self._lease else ("POST", "leases")
         metadata = dict(self._lease.get("metadata", {"name": self._name}))
         if state is not None:
             metadata["annotations"] = metadata.get("annotations", {}) | {STATE_ANNOTATION: state}
+        if owner is not None:
+            metadata["ownerReferences"] = [owner]
         body = self._lease | {"metadata": metadata, "spec": spec}
         try:
             self._lease = await self._kube.call(method, path, body)

@@ -67,7 +67,7 @@ async def serve(config: AutoscalerConfig) -> None:
         )
         await stack.enter_async_context(serving(config, scaler, token))
         async with asyncio.TaskGroup() as group:
-            election = group.create_task(_campaign(elector, scaler))
+            election = group.create_task(_campaign(elector, scaler, pools))
             scaling = group.create_task(scaler.run())
             await stop_signals().acquire()
             election.cancel()
@@ -76,11 +76,11 @@ async def serve(config: AutoscalerConfig) -> None:
             await elector.resign()
 
 
-async def _campaign(elector: LeaderElector, scaler: Autoscaler) -> None:
+async def _campaign(elector: LeaderElector, scaler: Autoscaler, pools: Deployments) -> None:
     warn = RateLimitedLogger(log)
     while True:
         try:
-            await elector.campaign(scaler.saved_state())
+            await elector.campaign(scaler.saved_state(), pools.lease_owner)
         except KubeError as error:
             warn("%s", error)
         await asyncio.sleep(RENEW_INTERVAL_S)

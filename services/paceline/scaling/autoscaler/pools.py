@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Protocol
 
-from paceline.scaling.planning.planner import Decision, Reason
+from paceline.scaling.planning.decision import Decision, Reason
 from paceline.scaling.planning.state import PlannerState
 from paceline.types.errors import Unavailable
 from paceline.types.workers import Side

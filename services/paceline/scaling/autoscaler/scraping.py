@@ -9,13 +9,15 @@ import math
 import socket
 import ssl
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from statistics import fmean
+from typing import NamedTuple
 
 import httpx
 
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
-from paceline.scaling.planning.signals import Activity
+from paceline.scaling.planning.observation import Activity, VerifierReport
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import parse_samples
 from paceline.types.facts import AheadOutcome
@@ -25,12 +27,14 @@ log = logging.getLogger(__name__)
 
 TIMEOUT_S = 3.0
 MAX_RESPONSE_BYTES = 16 << 20
+MAX_REPORTED = 1e12  # bounds a verifier's step times and limits
 ROUTER = "router"
 Scrapes = Mapping[str, Mapping[str, str | None]]  # service -> address -> response body, or None if the scrape failed
 
 _FIELDS = {  # sample name -> field of Activity
     metrics.REQUESTS.name: "arrived",
-    metrics.WAITING.name: "waiting",
+    metrics.WAITING.name: "queued",
+    metrics.HELD.name: "waiting",
     f"{metrics.FIRST_TOKEN.name}_count": "started",
     f"{metrics.FIRST_TOKEN.name}_sum": "ttft_sum_s",
     f"{metrics.INTER_TOKEN.name}_sum": "itl_sum_s",
@@ -47,24 +51,38 @@ _FIELDS = {  # sample name -> field of Activity
     f"{metrics.DRAFT_RUNS.name}_count": "draft_runs",
     f"{metrics.DRAFT_RUNS.name}_sum": "draft_s",
 }
+_VERIFIER_FIELDS = _FIELDS | {
+    metrics.SESSIONS.name: "running",
+    metrics.SESSIONS_LIMIT.name: "max_sessions",
+    metrics.STEP_ROWS_LIMIT.name: "max_rows",
+}
 _STAGE_FIELDS = {  # by sample name and its label `stage`
     (metrics.OVERLOAD_REQUESTS.name, "offered"): "offered",
     (metrics.OVERLOAD_REQUESTS.name, "placed"): "placed",
     (metrics.OVERLOAD_TOKENS.name, "offered"): "offered_tokens",
     (metrics.OVERLOAD_TOKENS.name, "placed"): "placed_tokens",
 }
-_GAUGES = {"running", "waiting"}
+_GAUGES = {"running", "kv_tokens", "waiting", "throttled"}
 _CLIENT_ERRORS = {"invalid_argument", "not_found"}  # these requests are not load: more workers would not serve them
+
+
+class _Page(NamedTuple):
+    """The metrics of one process."""
+
+    values: Mapping[str, float]  # by field of Activity
+    step_ms: Mapping[int, float]  # by rows
+    limits: Mapping[str, float]
 
 
 class ActivityTracker:
     """Computes the activity between consecutive scrapes, for one ``model`` or, if that is empty, for all."""
 
     def __init__(self, model: str = "") -> None:
+        self.report = VerifierReport()  # as of the last update
         self._model = model
         self._previous: dict[tuple[str, str], Mapping[str, float]] = {}  # by service and address
         self._previous_time: float | None = None
-        self._num_unfinished = 0.0  # running and waiting requests
+        self._num_running = 0.0
 
     def update(self, scrapes: Scrapes, now: float) -> Activity | None:
         """Return the activity since the last call. Processes that did not respond are assumed to be like their peers.
@@ -75,7 +93,10 @@ class ActivityTracker:
         previous, self._previous = self._previous, {}
         complete = bool(scrapes[ROUTER])
         for service, texts in scrapes.items():
-            current = {(service, host): self._parse(service, text) for host, text in texts.items() if text is not None}
+            pages = {(service, host): self._parse(service, text) for host, text in texts.items() if text is not None}
+            if service == Side.VERIFIER.value:
+                self.report = _mean_report(pages.values())
+            current = {key: page.values for key, page in pages.items()}
             self._previous |= current
             deltas = [_counter_deltas(previous[key], values) for key, values in current.items() if key in previous]
             valid = [delta for delta in deltas if delta is not None]
@@ -86,26 +107,54 @@ class ActivityTracker:
             for name in _GAUGES if current else ():
                 totals[name] += sum(values.get(name, 0.0) for values in current.values()) * len(texts) / len(current)
         since, self._previous_time = self._previous_time, now
-        unfinished_before, self._num_unfinished = self._num_unfinished, totals["running"] + totals["waiting"]
-        if since is None or not complete or not math.isfinite(unfinished_before):
+        running_before, self._num_running = self._num_running, totals["running"]
+        if since is None or not complete or not math.isfinite(running_before):
             return None
-        # Routers count a request only when it ends.
-        totals["arrived"] = max(0.0, totals["arrived"] + self._num_unfinished - unfinished_before)
+        # Routers without latency targets count a request only when it ends.
+        totals["arrived"] = totals["offered"] or max(0.0, totals["arrived"] + self._num_running - running_before)
         return Activity(duration_s=now - since, **totals)
 
-    def _parse(self, service: str, text: str) -> Mapping[str, float]:
+    def _parse(self, service: str, text: str) -> _Page:
         values: defaultdict[str, float] = defaultdict(float)
-        fields = _FIELDS | ({metrics.SESSIONS.name: "running"} if service == Side.VERIFIER.value else {})
+        step_ms = {}
+        fields = _VERIFIER_FIELDS if service == Side.VERIFIER.value else _FIELDS
         for name, labels, value in parse_samples(text):
-            model_matches = self._model in {"", labels.get("model", self._model)}
-            if name in fields and model_matches and labels.get("outcome") not in _CLIENT_ERRORS:
-                values[fields[name]] += value
-                values["accepted_tokens"] += value if labels.get("verdict") == "accepted" else 0
-            elif model_matches and (field := _STAGE_FIELDS.get((name, labels.get("stage", "")))):
+            if self._model not in {"", labels.get("model", self._model)} or labels.get("outcome") in _CLIENT_ERRORS:
+                continue
+            if labels.get("outcome") == "resource_exhausted":
+                values["refused"] += value
+            elif field := fields.get(name) or _STAGE_FIELDS.get((name, labels.get("stage", ""))):
                 values[field] += value
+                values["accepted_tokens"] += value if labels.get("verdict") == "accepted" else 0
             elif name == metrics.AHEAD_ROUNDS.name and labels.get("result") == AheadOutcome.HIT:
                 values["ahead_hits"] += value
-        return values
+            elif name == metrics.KV_TOKENS.name:
+                values["kv_capacity"] += value
+                values["kv_tokens"] += value if labels.get("state") == "held" else 0
+            elif name == metrics.STEP_COST.name and labels.get("rows", "").isdecimal():
+                step_ms[int(labels["rows"])] = 1e3 * value
+        queued = values.pop("queued", 0.0)
+        if "waiting" not in values:  # routers up to 0.6.0 do not say how many they hold
+            values["waiting"] = max(0.0, min(queued, values["offered"] - values["placed"]))
+        values["throttled"] = queued - min(values["waiting"], queued)
+        limits = {name: values.pop(name, 0.0) for name in ("max_rows", "max_sessions", "kv_capacity")}
+        return _Page(values, step_ms, limits)
+
+
+def _mean_report(pages: Collection[_Page]) -> VerifierReport:
+    """Average the valid values. Verifiers up to 0.6.0 report only their KV cache."""
+
+    def mean(values: Iterable[float]) -> float:
+        return fmean([value for value in values if 0 < value < MAX_REPORTED] or [0.0])
+
+    all_rows = sorted({rows for page in pages for rows in page.step_ms if 0 < rows < MAX_REPORTED})
+    curve = ((rows, mean(page.step_ms.get(rows, 0.0) for page in pages)) for rows in all_rows)
+    return VerifierReport(
+        step_ms=tuple((rows, step_ms) for rows, step_ms in curve if step_ms),
+        step_tokens=round(mean(page.limits["max_rows"] for page in pages)),
+        max_sessions=round(mean(page.limits["max_sessions"] for page in pages)),
+        kv_tokens=round(mean(page.limits["kv_capacity"] for page in pages)),
+    )
 
 
 def _counter_deltas(before: Mapping[str, float], after: Mapping[str, float]) -> dict[str, float] | None:

@@ -17,8 +17,10 @@ from paceline.scaling.autoscaler.pools import PoolError, Pools
 from paceline.scaling.autoscaler.scraping import ActivityTracker, Scrapes
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.scaling.autoscaler.summary import summarise
-from paceline.scaling.planning.planner import Decision, Planner, Reason
-from paceline.scaling.planning.signals import Observation, PoolSize
+from paceline.scaling.planning.decision import Decision, Reason
+from paceline.scaling.planning.observation import Observation, PoolSize
+from paceline.scaling.planning.planner import Planner
+from paceline.scaling.planning.settings import Profile
 from paceline.telemetry import metrics, names
 from paceline.telemetry.exposition import render
 from paceline.telemetry.registry import MetricRegistry
@@ -61,6 +63,10 @@ class Autoscaler:
         self._other_owner_until = dict.fromkeys(Side, -math.inf)
         self._latest: Decision | None = None  # of this leader
         self._latest_unix_time = 0.0
+
+    @property
+    def profile(self) -> Profile:
+        return self._planner.profile
 
     def render_metrics(self) -> str:
         """Only a leader that knows the desired sizes exports them, because KEDA or an HPA would act on a 0."""
@@ -130,7 +136,7 @@ class Autoscaler:
         resolved = any(scrapes.values())  # without DNS results, there is no evidence that workers are missing
         self._ready = {side: len(scrapes[side.value]) if resolved else self._sizes.get(side, 0) for side in Side}
         pools = {side: PoolSize(self._sizes.get(side, ready), ready) for side, ready in self._ready.items()}
-        return Observation(now, pools, activity)
+        return Observation(now, pools, activity, self._tracker.report)
 
     async def _apply(self, decision: Decision) -> Decision:
         now = self._clock()

@@ -2,7 +2,7 @@
 
 from datetime import datetime
 
-from paceline.scaling.planning.planner import POOL_NAMES, Decision, Reason, count_workers
+from paceline.scaling.planning.decision import POOL_NAMES, Decision, Reason, count_workers
 
 # These holds are renewed in every interval, so their end says nothing.
 _OPEN_ENDED = {Reason.BUDGET, Reason.CONFLICT, Reason.API_ERROR}

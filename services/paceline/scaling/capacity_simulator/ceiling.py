@@ -5,8 +5,8 @@ import numpy as np
 from paceline.scaling.capacity_simulator.prefixes import PrefixCaches
 from paceline.scaling.capacity_simulator.scenario import Scenario
 from paceline.scaling.capacity_simulator.workload import Arrivals
+from paceline.scaling.planning.observation import ratio
 from paceline.scaling.planning.settings import PerfModel
-from paceline.scaling.planning.signals import ratio
 
 
 def best_possible_share(scenario: Scenario, arrivals: Arrivals) -> float:

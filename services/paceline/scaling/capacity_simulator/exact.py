@@ -26,8 +26,8 @@ from paceline.scaling.capacity_simulator.prefixes import PrefixCaches
 from paceline.scaling.capacity_simulator.router import SimulatedRouter
 from paceline.scaling.capacity_simulator.scenario import Latencies, Scenario, best_k
 from paceline.scaling.capacity_simulator.workload import Arrivals
+from paceline.scaling.planning.observation import Activity
 from paceline.scaling.planning.settings import PerfModel
-from paceline.scaling.planning.signals import Activity
 
 REPLAN_STEPS = 32  # K is chosen this often; that step drafts at least one token, as real sessions probe
 DRAW_BATCH = 1 << 15  # acceptance outcomes drawn at a time

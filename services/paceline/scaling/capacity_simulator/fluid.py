@@ -15,9 +15,9 @@ import numpy as np
 
 from paceline.scaling.capacity_simulator.scenario import Latencies, Scenario, best_k
 from paceline.scaling.capacity_simulator.workload import Arrivals
+from paceline.scaling.planning.observation import Activity
 from paceline.scaling.planning.policies import draft_wait_s
 from paceline.scaling.planning.settings import PerfModel
-from paceline.scaling.planning.signals import Activity
 
 
 class FluidCluster:

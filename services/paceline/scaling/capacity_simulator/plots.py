@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 from paceline.files.output_kinds import SIMULATION_DPI, SIMULATION_PLOT, SIMULATION_WIDTH_INCHES
 from paceline.files.outputs import write_output
 from paceline.scaling.capacity_simulator.simulation import SimulationResult
-from paceline.scaling.planning.signals import ratio
+from paceline.scaling.planning.observation import ratio
 from paceline.types.workers import Side
 
 

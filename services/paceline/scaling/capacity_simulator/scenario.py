@@ -9,8 +9,8 @@ from pydantic import Field
 
 from paceline.config.base import StrictConfig
 from paceline.scaling.capacity_simulator.workload import Arrivals, Floats, Workload
+from paceline.scaling.planning.observation import Activity
 from paceline.scaling.planning.settings import Goals, PerfModel, Profile
-from paceline.scaling.planning.signals import Activity
 
 
 class Incident(StrictConfig):

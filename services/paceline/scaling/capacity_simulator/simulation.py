@@ -14,9 +14,10 @@ from paceline.scaling.capacity_simulator.exact import ExactCluster
 from paceline.scaling.capacity_simulator.fluid import FluidCluster
 from paceline.scaling.capacity_simulator.scenario import Latencies, Scenario, SimulatedCluster
 from paceline.scaling.capacity_simulator.workload import Arrivals, Floats, TraceReader, build_arrivals
-from paceline.scaling.planning.planner import Decision, Planner
-from paceline.scaling.planning.settings import PerfModel
-from paceline.scaling.planning.signals import Activity, Observation, PoolSize, ratio
+from paceline.scaling.planning.decision import Decision
+from paceline.scaling.planning.observation import Activity, Observation, PoolSize, VerifierReport, ratio
+from paceline.scaling.planning.planner import Planner
+from paceline.scaling.planning.settings import PerfModel, Profile
 from paceline.types.workers import Side
 
 MAX_DRAIN_S = 3600.0  # simulated time allowed after the last arrival
@@ -88,20 +89,24 @@ def simulate(
     arrivals: Arrivals | None = None,
     scaler: Scaler | None = None,
     load_type: type[VerifierLoad] = VerifierLoad,
+    exact_cluster: Callable[..., SimulatedCluster] = ExactCluster,
     read: TraceReader = read_trace,
     progress: Callable[[float], object] = lambda share: None,
 ) -> SimulationResult:
     """Raises InvalidRequest for an invalid workload.
 
-    ``arrivals`` and ``scaler`` override the scenario's, and ``load_type`` the router's placement.
+    ``arrivals`` and ``scaler`` override the scenario's, ``load_type`` the router's placement, and ``exact_cluster`` the
+    discrete-event simulation.
     """
     goals = scenario.goals
+    profile = scenario.profile
     rng = np.random.default_rng(scenario.seed)
     arrivals = arrivals or build_arrivals(scenario.workload, rng, read)
     cluster: SimulatedCluster = (
-        FluidCluster(scenario, arrivals) if scenario.fluid else ExactCluster(scenario, arrivals, rng, load_type)
+        FluidCluster(scenario, arrivals) if scenario.fluid else exact_cluster(scenario, arrivals, rng, load_type)
     )
-    planner = Planner(scenario.profile, goals)
+    planner = Planner(Profile(**profile.model_dump()), goals)  # its defaults are the truth here, and not guesses
+    report = VerifierReport(profile.step_ms, profile.step_tokens, profile.max_sessions)
     pools = _Pools(scenario)
     result = SimulationResult(scenario, cluster.latencies())
     decide = scaler or (lambda observation, _: [planner.decide(observation)] if scenario.autoscale else [])
@@ -113,7 +118,7 @@ def simulate(
         cluster.activity = Activity(duration_s=goals.interval_s)
         cluster.run(now)
         result.gpu_hours += pools.gpus * goals.interval_s / 3600
-        result.observations.append(Observation(now, sizes, cluster.activity))
+        result.observations.append(Observation(now, sizes, cluster.activity, report))
         for decision in decide(result.observations[-1], cluster.prefilling):
             result.decisions.append((now, decision))
             if decision.change is not None:

@@ -1,4 +1,4 @@
-"""The scaling loop: observe → forecast (``signals``) → recommend (``policies``) → constrain.
+"""The scaling loop: observe → forecast (``signals``) → recommend (``policies``) → correct (``overload``) → constrain.
 
 The caller may or may not apply a decision; the next observation shows which. A decision changes at most one pool, and
 scale-ups come first. When a recommendation is held back, the decision gives the reason and the maximum delay:
@@ -23,12 +23,16 @@ Unschedulable draft workers stay requested, but the plan assumes their absence a
 import math
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from enum import StrEnum
+from dataclasses import dataclass, replace
 
+from paceline.scaling.planning.arrivals import FIRST_BURST_WAIT
+from paceline.scaling.planning.decision import POOL_NAMES, Decision, Reason, count_workers
+from paceline.scaling.planning.observation import Activity, Observation, PoolSize, ratio, validate_metrics
+from paceline.scaling.planning.overload import Overload
+from paceline.scaling.planning.performance import Performance
 from paceline.scaling.planning.policies import POLICIES, PolicyInput, Recommendation
 from paceline.scaling.planning.settings import Goals, PoolLimits, Profile
-from paceline.scaling.planning.signals import Activity, Demand, Forecast, Observation, PoolSize, ratio, validate_metrics
+from paceline.scaling.planning.signals import Demand, Forecast
 from paceline.scaling.planning.start_time import StartTime
 from paceline.scaling.planning.state import PlannerState
 from paceline.types.workers import Side
@@ -36,53 +40,8 @@ from paceline.types.workers import Side
 MAX_GROWTH_FACTOR = 4  # per decision; bounds the cost of a metric that is wrong but plausible
 URGENT_GROWTH_FACTOR = 1.1  # a scale-up by this factor, and by at least two workers, skips the cooldown
 FIRST_START_PATIENCE_S = 900.0  # for verifiers whose start-up time is unknown; they may be downloading their model
-FIRST_BURST_WAIT = 0.25  # of burst_window_s
 MAX_SAVED_HOURS = 12  # of unused GPU budget
 MAX_NEEDED = 4096  # workers of a pool; bounds the search that ignores the pools' limits
-POOL_NAMES = {Side.VERIFIER: "verifiers", Side.DRAFT: "draft workers"}
-
-
-class Reason(StrEnum):
-    STEADY = "steady"
-    LOAD = "load"
-    PROBE = "probe"
-    FALLBACK = "fallback"
-    NO_METRICS = "no_metrics"
-    IMPLAUSIBLE = "implausible"
-    COOLDOWN = "cooldown"
-    SETTLING = "settling"
-    IN_FLIGHT = "in_flight"
-    UNSCHEDULABLE = "unschedulable"
-    BUDGET = "budget"
-    LIMIT = "limit"
-    RESERVE = "reserve"
-    # Set by the code that applies a decision:
-    DRY_RUN = "dry_run"
-    CONFLICT = "conflict"
-    OTHER_OWNER = "other_owner"
-    API_ERROR = "api_error"
-
-
-@dataclass(frozen=True, slots=True)
-class Decision:
-    reason: Reason
-    message: str  # the cause
-    change: tuple[Side, int] | None = None  # a pool and its new size
-    hold_s: float = 0.0  # maximum remaining duration of a hold
-    evidence: str = ""  # the forecast, the prediction and the observations
-    sizes: Mapping[Side, int] = field(default_factory=dict)  # of the scaled pools, before the change
-    needed: Mapping[Side, int] = field(default_factory=dict)  # by the current load, whatever the limits; if known
-
-    def __str__(self) -> str:
-        action = f"scale {POOL_NAMES[self.change[0]]} to {self.change[1]}" if self.change else "no change"
-        hold = f", for up to {self.hold_s:.0f} s" if self.hold_s else ""
-        return f"{action} ({self.reason}{hold}): {'; '.join(filter(None, (self.message, self.evidence)))}"
-
-
-def count_workers(sizes: Mapping[Side, int]) -> str:
-    """Return a phrase such as "2 verifiers and 1 draft worker"."""
-    names = {side: POOL_NAMES[side].removesuffix("s" if size == 1 else "") for side, size in sizes.items()}
-    return " and ".join(f"{size} {names[side]}" for side, size in sizes.items())
 
 
 @dataclass(slots=True)
@@ -121,9 +80,10 @@ class Planner:
 
     def __init__(self, profile: Profile, goals: Goals, *, scales_drafts: bool = True) -> None:
         self._sides = list(Side) if scales_drafts else [Side.VERIFIER]
-        self._profile = profile
         self._goals = goals
-        self._forecast = Forecast(profile, goals)
+        self._forecast = Forecast(goals)
+        self._performance = Performance(profile)
+        self._overload = Overload(goals)
         is_known = "start_s" in goals.verifiers.model_fields_set
         self._start_times = {
             Side.VERIFIER: StartTime(goals.verifiers.start_s, 0.0 if is_known else FIRST_START_PATIENCE_S),
@@ -136,16 +96,28 @@ class Planner:
         self._inherited: Mapping[Side, PoolSize] = {}  # at the first observation
         self._inherited_reserve_until = -math.inf
 
+    @property
+    def profile(self) -> Profile:
+        """The given profile, completed by what the verifiers report."""
+        return self._performance.profile
+
     def save(self, unix_time: float) -> PlannerState | None:
         """Return the state that a restart needs, or None before the first observation."""
         if not self._pools:
             return None
         start_times_s = {side.value: tuple(start.samples_s) for side, start in self._start_times.items()}
-        return self._forecast.save(unix_time, self._saved_gpu_hours).model_copy(update={"start_times_s": start_times_s})
+        measured = {
+            "start_times_s": start_times_s,
+            "acceptance": self._performance.acceptance,
+            "verifier_capacity": self._overload.capacity,
+        }
+        return self._forecast.save(unix_time, self._saved_gpu_hours).model_copy(update=measured)
 
     def restore(self, state: PlannerState, unix_time: float) -> None:
         """Continue from another planner's state. Call this before ``decide``."""
-        self._forecast.restore(state, unix_time)
+        if self._forecast.restore(state, unix_time):
+            self._performance.acceptance = state.acceptance
+            self._overload.capacity = state.verifier_capacity
         self._saved_gpu_hours = state.saved_gpu_hours
         for side, start_time in self._start_times.items():
             start_time.samples_s.extend(state.start_times_s.get(side.value, ()))
@@ -160,18 +132,25 @@ class Planner:
         is_first = not self._pools  # an activity is the difference between two readings
         previously_ready = self._pools[Side.VERIFIER].size.ready if self._pools else 0
         num_verifiers = max(previously_ready, observation.pools[Side.VERIFIER].ready)
+        had_draft_workers = self._drafts_ready_at == self._now
         self._observe(observation)
+        self._performance.add_report(observation.report, self._forecast.kv_tokens_per_session)
         activity = observation.activity
         if activity is None:
             message = "measuring the load" if is_first else "metrics are missing"
             return self._decide_without_metrics(Reason.NO_METRICS, message)
-        if problem := validate_metrics(activity, num_verifiers, self._profile):
+        if problem := validate_metrics(activity, num_verifiers, self.profile):
             return self._decide_without_metrics(Reason.IMPLAUSIBLE, problem)
         self._metrics_valid_at = observation.now
         start_time = self._start_times[Side.VERIFIER]
         self._forecast.add(activity, start_time.typical_s)
-        forecast = self._recommend(observation, self._forecast.demand())
-        recommended = self._keep_inherited_reserve(forecast, observation)
+        demand = self._forecast.demand()
+        has_draft_workers = had_draft_workers and observation.pools[Side.DRAFT].ready > 0
+        self._performance.add(activity, demand.context_tokens, has_draft_workers=has_draft_workers)
+        self._overload.add(observation, self._performance.model(), demand)
+        forecast = self._recommend(observation, demand)
+        self._overload.learn(forecast, demand)
+        recommended = self._keep_inherited_reserve(self._overload.correct(forecast, demand), observation)
         decision = self._constrain(recommended.sizes)
         decision = replace(decision, needed=self._needed(observation, forecast))
         decision = self._explain(decision, recommended, observation)
@@ -222,7 +201,7 @@ class Planner:
         return Decision(Reason.FALLBACK, f"{message}; both pools have at least their fallback size")
 
     def _recommend(self, observation: Observation, demand: Demand) -> Recommendation:
-        perf = self._forecast.perf_model()
+        perf = self._performance.model()
 
         def recommend(min_drafts: int, max_drafts: int) -> Recommendation:
             inputs = PolicyInput(observation, demand, perf, min_drafts, max_drafts, self._goals.verifiers.max)
@@ -241,20 +220,20 @@ class Planner:
         """Return the sizes that the current load needs. They exceed the limits only if no sizes within them will do."""
         demand = self._forecast.current_demand()
         needed = self._recommend(observation, demand) if self._forecast.is_burst_reserve else forecast
-        if needed.misses_targets:
+        misses_targets = needed.misses_targets
+        if misses_targets:
             max_drafts = MAX_NEEDED if self._max_drafts(observation) else 0  # speculation may be off on purpose
-            perf = self._forecast.perf_model()
+            perf = self._performance.model()
             inputs = PolicyInput(observation, demand, perf, 0, max_drafts, MAX_NEEDED, max_draft_growth=MAX_NEEDED)
             needed = POLICIES[self._goals.policy](inputs, self._goals)
-        elif Side.DRAFT not in self._pools:
-            return {Side.VERIFIER: needed.sizes[Side.VERIFIER]}
-        return needed.sizes
+        sizes = self._overload.correct(needed, demand).sizes
+        return sizes if misses_targets or Side.DRAFT in self._pools else {Side.VERIFIER: sizes[Side.VERIFIER]}
 
     def _max_drafts(self, observation: Observation) -> int:
         return self._goals.drafts.max if Side.DRAFT in self._pools else observation.pools[Side.DRAFT].ready
 
     def _explain(self, decision: Decision, recommended: Recommendation, observation: Observation) -> Decision:
-        """Name the limit or the reserve that keeps the pools from following the load. This changes no size."""
+        """Name the limit, obstacle or reserve that keeps the pools from following the load. This changes no size."""
         needed = decision.needed
         maxima = {Side.VERIFIER: self._goals.verifiers.max, Side.DRAFT: self._max_drafts(observation)}
         excess = {side: size for side, size in needed.items() if size > maxima[side]}
@@ -265,6 +244,8 @@ class Planner:
         if decision.reason is Reason.BUDGET:
             scaled = {side: needed[side] for side in self._pools}
             return replace(decision, message=f"{decision.message}; the load needs {count_workers(scaled)}")
+        if decision.reason is Reason.STEADY and (obstacle := self._overload.obstacle):
+            return replace(obstacle, message=f"more verifiers would not help: {obstacle.message}", needed=needed)
         verifiers = max(needed[Side.VERIFIER], self._goals.verifiers.min)
         has_reserve = verifiers < min(recommended.verifiers, self._goals.verifiers.max)
         if has_reserve and decision.reason is Reason.STEADY:
@@ -272,7 +253,7 @@ class Planner:
             message = f"in case of a burst; the load needs {verifiers}"
             return Decision(Reason.RESERVE, message, hold_s=reserve_s + self._goals.scale_down_window_s, needed=needed)
         load = f"{self._forecast.demand().requests_per_s:.1f} requests/s are expected"
-        return replace(decision, message=decision.message or load)
+        return replace(decision, message=decision.message or recommended.cause or load)
 
     def _inherited_verifiers(self, observation: Observation) -> int:
         return min(self._inherited[Side.VERIFIER].desired, observation.pools[Side.VERIFIER].desired)

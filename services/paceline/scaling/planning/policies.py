@@ -16,8 +16,9 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
+from paceline.scaling.planning.observation import Observation
 from paceline.scaling.planning.settings import Goals, PerfModel
-from paceline.scaling.planning.signals import Demand, Observation
+from paceline.scaling.planning.signals import Demand
 from paceline.types.workers import Side
 
 # The model predicts means. Slower requests see these multiples of them.
@@ -26,6 +27,7 @@ TTFT_TAIL_FACTOR = 1.7
 # A target is relaxed to at least these multiples of an idle cluster's latency, or it would claim every GPU.
 MIN_ITL_OVER_IDLE = 1.25
 MIN_TTFT_OVER_IDLE = 2.0
+MAX_ITL_OVER_IDLE = 3.0  # for a target that is far out of reach
 HYSTERESIS = 1.03  # another draft pool size must be cheaper than the current one by this factor
 VERIFIER_FRACTIONS = 8  # costs are compared in eighths of a verifier, or rounding would make the draft pool flap
 MAX_ITERATIONS = 40
@@ -48,6 +50,7 @@ class Recommendation:
     drafts: int
     message: str
     misses_targets: bool = False  # no sizes within the input's limits meet them
+    cause: str = ""  # the observation that overrules the policy, if any
 
     @property
     def sizes(self) -> dict[Side, int]:
@@ -101,6 +104,11 @@ def steady_state(perf: PerfModel, demand: Demand, verifiers: float, drafts: int,
     return SteadyState(k, cycle_s + prefill_s * (1 + num_queued), cycle_s / perf.tau[k])
 
 
+def reachable_itl_s(idle_itl_s: float, goals: Goals) -> float:
+    """Return the lowest ITL to aim for. The further a target is out of reach, the less is spent on approaching it."""
+    return idle_itl_s * min(max(MIN_ITL_OVER_IDLE, 1e3 * idle_itl_s / goals.itl_ms), MAX_ITL_OVER_IDLE)
+
+
 def joint(inputs: PolicyInput, goals: Goals) -> Recommendation:
     """Find the cheapest sizes that meet both targets or, for an unreachable target, come close to an idle cluster."""
     perf = inputs.perf
@@ -119,7 +127,7 @@ def joint(inputs: PolicyInput, goals: Goals) -> Recommendation:
 
     idle = best_state(10**6, 10**6 if inputs.max_drafts else 0)
     ttft_s = max(goals.ttft_ms / 1e3 / TTFT_TAIL_FACTOR, MIN_TTFT_OVER_IDLE * idle.ttft_s)
-    itl_s = max(goals.itl_ms / 1e3 / ITL_TAIL_FACTOR, MIN_ITL_OVER_IDLE * idle.itl_s)
+    itl_s = max(goals.itl_ms / 1e3 / ITL_TAIL_FACTOR, reachable_itl_s(idle.itl_s, goals))
 
     def overshoot(verifiers: float, drafts: int) -> float:
         state = best_state(verifiers, drafts)

@@ -17,7 +17,8 @@ AHEAD_BRANCHES = 4  # per session and draft step, which drafting ahead needs for
 
 class Profile(StrictConfig):
     """Performance of a target model and its drafter. The defaults are invented to resemble a large model on a GPU;
-    `paceline simulate --measure` prints the profile of a running cluster."""
+    `paceline simulate --measure` prints the profile of a running cluster. The autoscaler needs none: it takes step
+    times and limits from the verifiers, and corrects the rest from the traffic."""
 
     step_ms: tuple[tuple[PositiveInt, PositiveFloat], ...] = Field(((1, 40), (128, 46), (1024, 160)), min_length=2)
     """Pairs of tokens per step and step time, interpolated and extrapolated linearly."""
@@ -86,7 +87,8 @@ class Goals(StrictConfig):
     """The `joint` policy keeps workers in reserve for bursts that rise faster than workers start: enough to have served
     this fraction of the requests in `burst_window_s`. 0 keeps no reserve."""
     burst_window_s: float = Field(3600.0, gt=0)
-    """How long a burst is remembered, up to 4,096 intervals."""
+    """How long a burst is remembered, up to 4,096 intervals. Unless it is set, that is at most 40 times the verifiers'
+    start-up time, and a quarter as long for a burst that has not recurred."""
     threshold: float = Field(0.3, gt=0, le=1)
     """The `threshold` policy's target utilisation of verifier concurrency slots and of draft worker time."""
     verifiers: PoolLimits = PoolLimits()

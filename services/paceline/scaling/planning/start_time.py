@@ -3,7 +3,7 @@
 from collections import deque
 from statistics import median
 
-from paceline.scaling.planning.signals import PoolSize
+from paceline.scaling.planning.observation import PoolSize
 
 MAX_SAMPLES = 5
 MAX_START_S = 1800.0  # a longer wait was for a node, and says nothing about the next start

@@ -17,3 +17,4 @@ class PlannerState(BaseModel):
     totals: dict[str, NonNegativeFloat]  # recent totals of ``Activity``, which give the mean request
     acceptance: float | None = Field(ge=0, le=1)
     start_times_s: dict[str, tuple[PositiveFloat, ...]] = {}  # the latest measurements, by pool
+    verifier_capacity: PositiveFloat | None = None  # as in ``overload.Overload``
