@@ -1,7 +1,11 @@
 """Loads a draft model on vLLM or on the native engine."""
 
 import gc
-from contextlib import ExitStack
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache
 from typing import Protocol, runtime_checkable
 
 from paceline.config.draft import DraftConfig, DraftEngineConfig
@@ -14,6 +18,7 @@ from paceline.engine.loader.tokenizer import served_files
 from paceline.learner_store.draft_model import tunable_draft_model
 from paceline.runtime.programs.command import Progress
 from paceline.runtime.programs.process import WARNING
+from paceline.runtime.programs.scratch import Scratch
 from paceline.types.capabilities import VLLM
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.vllm_adapter import environment, release
@@ -91,4 +96,21 @@ def _load_vllm(
         from paceline.vllm_adapter.draft import loading  # noqa: PLC0415  # vLLM is optional
     except ImportError as error:
         raise Unsupported("engine.name", got=VLLM, hint=f"vLLM cannot be imported: {error}") from error
-    return loading.load(config, model, is_first=is_first), served_files(model)
+    with _temporary_files_in(_scratch().folder):
+        return loading.load(config, model, is_first=is_first), served_files(model)
+
+
+@cache
+def _scratch() -> Scratch:
+    """It lasts as long as this process, which ends without letting vLLM remove its files."""
+    return Scratch()
+
+
+@contextmanager
+def _temporary_files_in(folder: str) -> Iterator[None]:
+    os.environ.update(environment.compile_cache())
+    previous, tempfile.tempdir = tempfile.tempdir, folder
+    try:
+        yield
+    finally:
+        tempfile.tempdir = previous

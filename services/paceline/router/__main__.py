@@ -4,20 +4,20 @@ import fcntl
 import logging
 import os
 import signal
+import socket
 import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from pathlib import Path
 from types import FrameType
 
 from paceline.config.loading import load
 from paceline.config.router import RouterConfig
 from paceline.router.serve.checks import check_config
 from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
-from paceline.runtime.machine.folders import marked_in_use
+from paceline.router.shared_state import has_former_network_redis
 from paceline.runtime.machine.heap import loading
 from paceline.runtime.machine.ports import Reservation
 from paceline.runtime.programs import command, process
@@ -61,8 +61,11 @@ def _serve(config: RouterConfig, *, parent_holds_ports: bool) -> int:
         http_port = stack.enter_context(closing(reserve("http_port", config.http_host, config.http_port)))
         if config.health_port is not None:
             stack.enter_context(closing(reserve("health_port", config.grpc_host, config.health_port)))
+        if not config.state_redis and has_former_network_redis(config):
+            from paceline.router.serve.sole_router import sole_router  # noqa: PLC0415  # redis-py is slow to import
+
+            stack.enter_context(sole_router(config, f"{socket.gethostname()} ({http_port.address})"))
         environment = stack.enter_context(RayEnvironment())
-        stack.enter_context(marked_in_use(Path(environment.folder)))
         stack.callback(_ignore_signals)
         with loading(collect=False):
             from paceline.router.serve.deployment import RayRouter  # noqa: PLC0415  # Ray reads os.environ on import

@@ -1,9 +1,12 @@
 """The environment variables with which a worker starts vLLM, unless the user has set them."""
 
+import getpass
 import os
+import tempfile
 from collections.abc import Mapping
 
 LIBRARY_PATH = "LD_LIBRARY_PATH"
+_INDUCTOR_CACHE = "TORCHINDUCTOR_CACHE_DIR"
 DEFAULTS = {
     "VLLM_WORKER_MULTIPROC_METHOD": "spawn",  # the process has threads, so it must not fork
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the scheduler runs in the process that drives it
@@ -32,6 +35,15 @@ def cuda_compatibility(environ: Mapping[str, str], cuda_folder: str = "/usr/loca
 def for_engine(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a process that runs vLLM."""
     return DEFAULTS | dict(environ) | cuda_compatibility(environ)
+
+
+def compile_cache() -> dict[str, str]:
+    """Return the variable that keeps torch's compiled code where it is, if the temporary folder is to be changed."""
+    try:
+        default = os.path.join(tempfile.gettempdir(), f"torchinductor_{getpass.getuser()}")
+    except OSError:  # the user has no name
+        return {}
+    return {_INDUCTOR_CACHE: os.environ.get(_INDUCTOR_CACHE, default)}
 
 
 def set_defaults() -> None:

@@ -15,16 +15,17 @@ import grpc
 import psutil
 import pytest
 from paceline.router.serve.ray_environment import MAX_LOG_BYTES
-from paceline.router.serve.reaper import MARKER_VARIABLE
 from paceline.runtime.machine.ports import Reservation
 from paceline.runtime.programs.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
 from paceline.runtime.programs.process import ReadyLine, parse_ready
+from paceline.runtime.programs.reaper import MARKER_VARIABLE
 from paceline.telemetry.metrics import FIRST_TOKEN
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
 from tests.http_clients import plain_http_client
+from tests.redis_servers import state_server
 from tests.unit.router.ingress_kit import CountingVerifier, counting_verifier
 from tests.waiting import PATIENCE_S, bounded, until
 
@@ -80,8 +81,12 @@ async def read_ready_line(process: asyncio.subprocess.Process) -> ReadyLine:
 
 @contextlib.asynccontextmanager
 async def hosted(errors: Path, *settings: str) -> AsyncIterator[Host]:
-    async with starting(errors, *settings) as process:
-        yield Host(process, await read_ready_line(process), errors)
+    async with contextlib.AsyncExitStack() as stack:
+        if "replicas=2" in settings:
+            state = await stack.enter_async_context(state_server())
+            settings = (*settings, f"state_redis={state.url}")
+        async with starting(errors, *settings) as process:
+            yield Host(process, await read_ready_line(process), errors)
 
 
 def ray_processes(ray_folder: str) -> list[int]:
@@ -156,6 +161,7 @@ async def test_two_replicas_share_a_port_survive_each_other_and_leave_nothing(tm
             host.process.send_signal(signal.SIGTERM)
             assert await bounded(host.process.wait()) == 0
             assert leftovers(ray_folder) == []
+            assert b"graceful_shutdown" not in await host.process.stdout.read()
         assert "Traceback" not in log_text(host)
 
 

@@ -15,10 +15,10 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paceline.config.router import RouterConfig
 from paceline.router.backend import Backend, LazyBackend
-from paceline.router.serve import reaper
 from paceline.router.serve.ray_environment import RayEnvironment
 from paceline.router.serve.replica import Replica
 from paceline.runtime.machine.ports import Reservation, bracketed, shared_socket
+from paceline.runtime.programs import reaper
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest, Unavailable
 from paceline.types.requests import Completed, Request

@@ -241,7 +241,8 @@ class RayRouter:
         """Drain the replicas and shut Ray down. A dying Ray would hang, so it is left to the reaper."""
         if not self.alive or self._has_nothing_to_drain:
             return
-        with contextlib.redirect_stderr(io.StringIO()):  # Ray reports the controller's expected exit as an error
+        # Ray reports the controller's expected exit as an error, on both streams.
+        with contextlib.redirect_stderr(io.StringIO()), contextlib.redirect_stdout(io.StringIO()):
             if ray.is_initialized():
                 for _ in range(1 + int(self._stop_timeout_s / _SERVE_STOP_S)):
                     with contextlib.suppress(Exception):

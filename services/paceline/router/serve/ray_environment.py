@@ -2,15 +2,12 @@
 
 import os
 import secrets
-import subprocess
-import sys
-import tempfile
 
-from paceline.router.serve import reaper
+from paceline.runtime.programs import reaper
+from paceline.runtime.programs.scratch import Scratch
 from paceline.types.errors import Unavailable
 
 MAX_LOG_BYTES = 8 << 20
-_MAX_FOLDER_CHARS = 29  # Ray's Unix socket paths add up to 78 characters, and the limit is 107
 
 # Ray reads these on import, and the processes that it starts inherit them.
 _ENVIRONMENT = {
@@ -47,12 +44,9 @@ class RayEnvironment:
     """On exit, or if this process dies, the reaper kills Ray's processes and removes the folder."""
 
     def __init__(self) -> None:
-        parent = tempfile.gettempdir() if len(tempfile.gettempdir()) <= _MAX_FOLDER_CHARS else "/tmp"  # noqa: S108
-        self.folder = tempfile.mkdtemp(prefix="pl-", dir=parent)
+        self._scratch = Scratch()
+        self.folder = self._scratch.folder
         self.ray_folder = f"{self.folder}/r"  # nested, because Ray opens its folder to all users
-        command = [sys.executable, "-I", "-S", reaper.__file__, self.folder]
-        self._reaper = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)  # noqa: S603
-        self._reaper.wait()  # returns once the reaper has detached
         for name in (*_UNSET_VARIABLES, *_RUNTIME_ENV_VARIABLES):
             os.environ.pop(name, None)
         os.environ.update(_ENVIRONMENT)
@@ -63,8 +57,4 @@ class RayEnvironment:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        assert self._reaper.stdin is not None
-        assert self._reaper.stdout is not None
-        self._reaper.stdin.close()
-        with self._reaper.stdout as stdout:
-            stdout.read()  # returns when the reaper exits, which takes a bounded time
+        self._scratch.close()

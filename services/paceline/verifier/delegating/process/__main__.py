@@ -1,12 +1,10 @@
-"""The engine's process. Its arguments are the verifier's process id and the file descriptors of its sockets."""
+"""The engine's process. Its arguments are the file descriptors of its sockets."""
 
 import logging
-import os
 import signal
 import socket
 import sys
 import threading
-import time
 from contextlib import closing, suppress
 from dataclasses import replace
 
@@ -16,7 +14,6 @@ from paceline.engine.loader import resolver
 from paceline.engine.round_engine import EngineFailed
 from paceline.runtime.machine.heap import loading, release_free_memory
 from paceline.runtime.programs import command
-from paceline.runtime.programs.process import PARENT_POLL_S
 from paceline.types.errors import PacelineError, Unavailable, Unsupported
 from paceline.types.images import PLACEHOLDER_FILE
 from paceline.verifier.delegating.process.channel import Channel, Loading, Sockets
@@ -27,8 +24,6 @@ from paceline.vllm_adapter.engine import VllmEngine
 from paceline.vllm_adapter.loading import load
 
 log = logging.getLogger("paceline.engine")
-
-ORPHAN_GRACE_S = 5.0  # for an orderly end, which also removes the workers' shared memory
 
 
 def _load(config: VerifierConfig, progress: command.Progress) -> tuple[VllmEngine, dict[str, bytes]]:
@@ -67,23 +62,13 @@ def _serve(sockets: Sockets) -> int:
     return 0
 
 
-def _end_with(verifier_pid: int) -> None:
-    """A loading or hanging engine does not notice that its sockets have closed."""
-    while os.getppid() == verifier_pid:
-        time.sleep(PARENT_POLL_S)
-    time.sleep(ORPHAN_GRACE_S)
-    os.killpg(0, signal.SIGKILL)
-
-
 def main() -> int:
-    verifier_pid, *descriptors = map(int, sys.argv[1:])
-    sockets = Sockets(*(socket.socket(fileno=descriptor) for descriptor in descriptors))
+    sockets = Sockets(*(socket.socket(fileno=int(descriptor)) for descriptor in sys.argv[1:]))
     for end in sockets:
         end.set_inheritable(False)  # a worker's copy would hide this process's death
     for number in (signal.SIGINT, signal.SIGTERM):  # sent to all processes, it must leave the verifier time to drain
         signal.signal(number, lambda *_: None)  # SIG_IGN would be inherited by vLLM's workers
     command.set_up_logging()
-    threading.Thread(target=_end_with, args=(verifier_pid,), name="follow-verifier", daemon=True).start()
     try:
         return _serve(sockets)
     except Exception:

@@ -13,6 +13,7 @@ from paceline.config.verifier import VerifierConfig
 from paceline.engine.round_engine import BatchResult, BatchUpdate, EngineFailed
 from paceline.runtime.programs.command import Progress
 from paceline.runtime.programs.interpreter import module_command
+from paceline.runtime.programs.scratch import Scratch
 from paceline.types.errors import Unavailable
 from paceline.verifier.delegating.process.block_cache import RemoteBlockCache
 from paceline.verifier.delegating.process.channel import (
@@ -107,32 +108,36 @@ def start_engine(config: VerifierConfig, progress: Progress) -> RemoteEngine:
     """Load the model in a new process. Raises Unavailable once a process that could not has ended."""
     ours, theirs = Sockets.pair()
     descriptors = [end.fileno() for end in theirs]
+    scratch = Scratch()
     process = subprocess.Popen(  # noqa: S603
-        module_command(MODULE, str(os.getpid()), *map(str, descriptors)),
+        module_command(MODULE, *map(str, descriptors)),
         stdin=subprocess.DEVNULL,
         stdout=STDERR,
         pass_fds=descriptors,
-        env=environment.for_engine(os.environ),
+        env=environment.for_engine(os.environ) | environment.compile_cache() | {"TMPDIR": scratch.folder},
         start_new_session=True,  # Ctrl-C drains the verifier, which needs the engine and its workers until then
     )
+    scratch.adopt_group(process.pid)  # a loading or frozen engine does not notice that its sockets have closed
     theirs.close()
     try:
         Channel(ours.steps).send(config.model_dump_json())
-        return RemoteEngine(ours, wait_until_loaded(ours, progress), partial(_reap, process))
+        return RemoteEngine(ours, wait_until_loaded(ours, progress), partial(_reap, process, scratch))
     except BaseException as error:
         ours.close()
-        _reap(process)
+        _reap(process, scratch)
         if isinstance(error, ConnectionError):
             raise Unavailable(f"vLLM's process {_describe_exit(process.returncode)} while loading the model") from None
         raise
 
 
-def _reap(process: subprocess.Popen[bytes]) -> None:
+def _reap(process: subprocess.Popen[bytes], scratch: Scratch) -> None:
+    process.send_signal(signal.SIGCONT)  # a stopped engine would use up the grace period
     with suppress(subprocess.TimeoutExpired):
         process.wait(STOP_GRACE_S)
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)  # workers that hang, or whose engine was killed
     process.wait()
+    scratch.close()
 
 
 def _describe_exit(code: int) -> str:

@@ -1,8 +1,8 @@
-"""Cleans up after a router's host process, however it ended.
+"""Cleans up after the owner of a ``Scratch`` folder, however it ended.
 
-Ray's agents outlive a killed host by a minute, trying to reach its dead control store, and nothing removes the session
-folder. This script kills them and removes the folder when its standard input ends, that is, when the host closes the
-pipe or dies. ``RayEnvironment`` runs it with the folder as its argument. It may import only the standard library.
+Ray's agents outlive a killed router by a minute, a frozen vLLM engine outlives its verifier, and both leave files. This
+script kills them and removes the folder when its standard input ends, that is, when the owner closes the pipe or dies.
+That input lists process groups to end. The folder is its argument. It may import only the standard library.
 """
 
 import os
@@ -18,6 +18,7 @@ from pathlib import Path
 MARKER_VARIABLE = "PACELINE_ROUTER_HOME"  # holds the folder in every process that Ray starts for the host
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # a service manager may send these to every process
 KILL_TIMEOUT_S = 5.0
+GROUP_GRACE_S = 5.0  # for an orderly end, which also removes the shared memory of vLLM's workers
 POLL_S = 0.05
 
 
@@ -28,16 +29,34 @@ def main(folder: str) -> None:
     if os.fork():  # detach, so that killing the host's process tree spares the reaper
         os._exit(0)
     os.setsid()
-    sys.stdin.buffer.read()
+    for leader_pid in map(int, sys.stdin.buffer.read().split()):
+        end_group(leader_pid)
     kill_processes(folder, host)
     shutil.rmtree(folder, ignore_errors=True)
+
+
+def end_group(leader_pid: int) -> None:
+    deadline = time.monotonic() + GROUP_GRACE_S
+    with suppress(ProcessLookupError, PermissionError):  # the group has ended
+        os.killpg(leader_pid, signal.SIGCONT)
+        while _is_alive(leader_pid) and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+        os.killpg(leader_pid, signal.SIGKILL)
+
+
+def _is_alive(pid: int) -> bool:
+    """A zombie is not. Without /proc, nothing is."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] != b"Z"
+    except OSError:
+        return False
 
 
 def kill_processes(folder: str, host: int) -> None:
     """Kill the folder's processes except the host, and any that they start meanwhile, until the timeout."""
     deadline = time.monotonic() + KILL_TIMEOUT_S
     while (
-        pids := [pid for pid in _ray_pids(folder) if pid not in {host, os.getpid()}]
+        pids := [pid for pid in _user_pids(folder) if pid not in {host, os.getpid()}]
     ) and time.monotonic() < deadline:
         for pid in pids:
             with suppress(ProcessLookupError):
@@ -45,7 +64,7 @@ def kill_processes(folder: str, host: int) -> None:
         time.sleep(POLL_S)
 
 
-def _ray_pids(folder: str) -> Iterator[int]:
+def _user_pids(folder: str) -> Iterator[int]:
     marker = f"{MARKER_VARIABLE}={folder}".encode()
     for process in Path("/proc").glob("[0-9]*"):
         if _has_marker(process, marker) or _writes_to(process, f"{folder}/"):
