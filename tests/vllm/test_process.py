@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from contextlib import closing, contextmanager
+from pathlib import Path
 
 import psutil
 import pytest
@@ -65,6 +66,26 @@ def test_a_killed_engine_ends_its_verifier_and_even_a_hanging_rank(tmp_path):
 def test_a_killed_verifier_ends_its_engine_and_ranks(tmp_path):
     with running_verifier(tmp_path, "--tensor-parallel-size=2") as (verifier, _, descendants):
         os.kill(verifier.pid, signal.SIGKILL)
+        wait_until_gone(descendants)
+
+
+def rendezvous_folders(engine):
+    return {path.parent for path in Path(engine.environ()["TMPDIR"]).glob("vllm_dist_*")}
+
+
+def test_a_frozen_engine_and_its_files_end_with_a_killed_verifier(tmp_path):
+    with running_verifier(tmp_path) as (verifier, engine, descendants):
+        [folder] = rendezvous_folders(engine)
+        engine.suspend()
+        verifier.kill()
+        wait_until_gone(descendants)
+        until_blocking(lambda: not folder.exists(), "the engine's files to be removed")
+
+
+def test_a_frozen_engine_ends_its_verifier_and_ranks(tmp_path):
+    with running_verifier(tmp_path, "--tensor-parallel-size=2") as (verifier, engine, descendants):
+        engine.suspend()
+        assert verifier.wait(PATIENCE_S) == 1
         wait_until_gone(descendants)
 
 

@@ -22,6 +22,10 @@ class EngineThread(ComputeThread):
         self._last_load = self.start(lambda: None, limit_s=LOAD_LIMIT_S)  # ``result`` would keep the model alive
         return await result
 
+    def progress(self) -> int | None:
+        """A load may wait for a disk or for other threads, and has its own limit."""
+        return super().progress() if self._last_load is None or self._last_load.done() else None
+
     async def run[T](self, work: Callable[[], T], *, limit_s: float | None = None) -> T:
         while self._last_load is not None and not self._last_load.done():
             await asyncio.wait([self._last_load])

@@ -22,6 +22,7 @@ from paceline.runtime.rpc.calls import Context
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.runtime.worker.service import Runner, WorkerService
 from paceline.runtime.worker.streams import RouterStream, Streams, reading
+from paceline.runtime.worker.watchdog import STALL_TIMEOUT_S, Watchdog
 from paceline.types import wire
 from paceline.types.draft_tree import Trees
 from paceline.types.errors import InvalidRequest
@@ -327,10 +328,11 @@ class DraftService(WorkerService, DraftServiceServicer):
         observe: Callable[[DraftRun], None] | None = None,
         clock: Callable[[], float] = time.monotonic,
         run_limit_s: float = RUN_LIMIT_S,
+        stall_timeout_s: float = STALL_TIMEOUT_S,
     ) -> None:
         streams = DraftStreams()
         self._features = FeatureStreams(worker.intake)
-        threads = threads or {}
+        threads = {name: (threads or {}).get(name) or ComputeThread(f"drafter-{name}") for name in worker.drafters}
         if redis_state is not None:
             background_tasks = [*background_tasks, RedisReporter(streams, redis_state)]
 
@@ -341,11 +343,10 @@ class DraftService(WorkerService, DraftServiceServicer):
         self._new_lane = partial(
             LaneRunner, worker, deliver=deliver, observe=observe, clock=clock, run_limit_s=run_limit_s
         )
-        lanes = [
-            self._new_lane(name, threads.get(name) or ComputeThread(f"drafter-{name}")) for name in worker.drafters
-        ]
+        lanes = [self._new_lane(name, thread) for name, thread in threads.items()]
+        watchdogs = [Watchdog(f"drafter {name}", thread.progress, stall_timeout_s) for name, thread in threads.items()]
         super().__init__(
-            "draft worker", worker, description, streams, [*lanes, *background_tasks], log=log, clock=clock
+            "draft worker", worker, description, streams, [*lanes, *watchdogs, *background_tasks], log=log, clock=clock
         )
         self._worker = worker
         self._lanes = lanes

@@ -23,6 +23,7 @@ import psutil
 from paceline.runtime.machine.ports import Reservation, host_of
 from paceline.runtime.programs.command import EXIT_RETRY
 from paceline.runtime.programs.process import ReadyLine, parse_address, parse_notice, parse_ready
+from paceline.runtime.programs.pulse import FROZEN_TIMEOUT_S, wait_until_frozen
 from paceline.runtime.programs.stop_order import SUPERVISOR_VARIABLE, StopPipe
 from paceline.types.errors import InvalidRequest, Unavailable
 
@@ -87,6 +88,7 @@ class ProcessSpec:
     stop_stage: int = 0  # stages stop one at a time, in ascending order
     environment: Mapping[str, str] | None = None
     before_launch: Callable[[], None] | None = None  # provides its files; may raise OSError
+    frozen_timeout_s: float = FROZEN_TIMEOUT_S  # it is killed once its event loop has not run for this long
 
     def command(self, ready: ReadyLine | None) -> list[str]:
         """Build the command line. A restarted child reuses its ports, because other processes know them."""
@@ -285,13 +287,13 @@ class Child:
         )
 
     async def _watch(self) -> None:
-        """Restart the child whenever it exits, up to the limit of consecutive restarts."""
+        """Restart the child whenever it exits or freezes, up to the limit of consecutive restarts."""
         num_restarts = 0
         detail = ""
         while True:
             if self._process is not None and self.state is ChildState.READY:
                 started_at = time.monotonic()
-                detail = _describe_exit(await self._process.wait())
+                detail = await self._wait_for_end(self._process)
                 _kill_group(self._process.pid)  # processes orphaned by the crash
                 num_restarts = 0 if time.monotonic() - started_at >= self.spec.restart.healthy_s else num_restarts
             if num_restarts >= self.spec.restart.limit:
@@ -303,20 +305,35 @@ class Child:
                 detail = str(error)
             num_restarts += 1
 
+    async def _wait_for_end(self, process: asyncio.subprocess.Process) -> str:
+        """Wait until the child exits, or kill it once it is frozen. Return the reason."""
+        timeout_s = self.spec.frozen_timeout_s
+        frozen = asyncio.create_task(wait_until_frozen(process.pid, self._stop_pipe.take_pulses, timeout_s))
+        exited = asyncio.create_task(process.wait())
+        try:
+            await asyncio.wait((frozen, exited), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            frozen.cancel()
+            exited.cancel()
+        if process.returncode is not None:
+            return _describe_exit(process.returncode)
+        await self._terminate(process, signal.SIGKILL, KILL_WAIT_S)
+        return f"killed because it was frozen for {timeout_s:g} s"
+
     async def _terminate(self, process: asyncio.subprocess.Process, signum: signal.Signals, grace_s: float) -> None:
         """Signal the child, then kill it and all its descendants that outlive the grace period."""
         descendants = _descendants(process.pid)
         deadline = time.monotonic() + grace_s
         with contextlib.suppress(ProcessLookupError):
             process.send_signal(signum)
+            process.send_signal(signal.SIGCONT)  # a stopped child would use up the grace period
         self._stop_pipe.close()
         if not await _wait_for_exit(process, grace_s):
             descendants |= _descendants(process.pid)
             _kill_group(process.pid)
             await _wait_for_exit(process, KILL_WAIT_S)
-        if descendants and signum is not signal.SIGKILL:
-            remaining_s = max(0.0, deadline - time.monotonic())
-            await asyncio.to_thread(psutil.wait_procs, list(descendants), remaining_s)
+        while signum is not signal.SIGKILL and any(map(_is_alive, descendants)) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
         _kill_group(process.pid)
         _kill(descendants)
 
@@ -353,6 +370,13 @@ def _descendants(pid: int) -> set[psutil.Process]:
     with contextlib.suppress(psutil.NoSuchProcess):
         return set(psutil.Process(pid).children(recursive=True))
     return set()
+
+
+def _is_alive(process: psutil.Process) -> bool:
+    """An orphan stays a zombie where nothing reaps it, as in a container whose first process only sleeps."""
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    return False
 
 
 def _kill(processes: Iterable[psutil.Process]) -> None:

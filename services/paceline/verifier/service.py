@@ -16,6 +16,7 @@ from paceline.runtime.rpc.trust import OPEN, Connect
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.runtime.worker.service import HOUSEKEEPING_S, WorkerService
 from paceline.runtime.worker.streams import RouterStream
+from paceline.runtime.worker.watchdog import STALL_TIMEOUT_S, Watchdog
 from paceline.types import wire
 from paceline.types.errors import Described, InvalidRequest, Unavailable
 from paceline.types.facts import StepRun
@@ -87,6 +88,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         observe: Callable[[StepRun], None] | None = None,
         clock: Callable[[], float] = time.monotonic,
         step_timeout_s: float = STEP_TIMEOUT_S,
+        stall_timeout_s: float = STALL_TIMEOUT_S,
         housekeeping_s: float = HOUSEKEEPING_S,
     ) -> None:
         thread = thread or ComputeThread("engine")
@@ -114,6 +116,9 @@ class VerifierService(WorkerService, VerifierServiceServicer):
                 clock=clock,
                 step_timeout_s=step_timeout_s,
             )
+        engine_side = self._step_loop if isinstance(self._step_loop, ResultLoop) else thread
+        watchdog = Watchdog("the engine", engine_side.progress, stall_timeout_s)
+        heartbeats = Heartbeats(streams, verifier, lambda: watchdog.is_stalled)
         self._verifier = verifier
         self._tokenizer_files = files
         self._tiers = tiers
@@ -130,7 +135,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
             verifier,
             description,
             streams,
-            [self._step_loop, *executor.runners, Heartbeats(streams, verifier), *cache_runners],
+            [self._step_loop, *executor.runners, watchdog, heartbeats, *cache_runners],
             log=log,
             clock=clock,
             housekeeping_s=housekeeping_s,

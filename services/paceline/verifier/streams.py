@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -121,16 +121,23 @@ def _encode_columns(results: Sequence[VerifyResult], message: pb.VerifyBatchResu
 
 
 class Heartbeats:
-    """Periodically sends each router its pending rounds, whether they advance, and the KV cache usage."""
+    """Periodically sends each router its pending rounds, whether they advance, and the KV cache usage.
 
-    def __init__(self, streams: VerdictStreams, verifier: Verifier) -> None:
+    None is sent while the engine is stalled, so that routers move their sessions as they do from a frozen verifier.
+    """
+
+    def __init__(
+        self, streams: VerdictStreams, verifier: Verifier, is_stalled: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._is_stalled = is_stalled
         self._streams = streams
         self._verifier = verifier
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(HEARTBEAT_S)
-            self.beat()
+            if not self._is_stalled():
+                self.beat()
 
     def beat(self) -> None:
         """Send a heartbeat on every stream, even an unused one: routers assign no sessions to a silent verifier."""

@@ -12,6 +12,7 @@ has no CPU. See ``limit_openmp_spinning``.
 import asyncio
 import os
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -40,6 +41,8 @@ class ComputeThread:
 
     def __init__(self, name: str) -> None:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix=name, initializer=partial(_name_thread, name))
+        self._cpu_clock: int | None = None  # the thread's, if the system has one
+        self._num_running = 0  # jobs; ``run_queued`` nests them
         self._queued: deque[Callable[[], None]] = deque()
         self._is_closed = False
 
@@ -84,6 +87,12 @@ class ComputeThread:
         for _ in range(len(self._queued)):
             self._run_next()
 
+    def progress(self) -> int | None:
+        """Return the thread's CPU time in nanoseconds while it has a job, or else None. See ``Watchdog``."""
+        if not (self._num_running or self._queued) or self._cpu_clock is None or self._is_closed:
+            return None
+        return time.clock_gettime_ns(self._cpu_clock)
+
     def close(self) -> None:
         """Cancel queued jobs without waiting for the running one."""
         self._is_closed = True
@@ -94,7 +103,13 @@ class ComputeThread:
             job = self._queued.popleft()
         except IndexError:  # ``run_queued`` has taken it
             return
-        job()
+        if self._cpu_clock is None and hasattr(time, "pthread_getcpuclockid"):
+            self._cpu_clock = time.pthread_getcpuclockid(threading.get_ident())
+        self._num_running += 1
+        try:
+            job()
+        finally:
+            self._num_running -= 1
 
 
 def with_time_limit[T](future: asyncio.Future[T], limit_s: float) -> asyncio.Future[T]:

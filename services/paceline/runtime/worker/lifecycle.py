@@ -15,6 +15,7 @@ from paceline.config.loading import load
 from paceline.runtime.machine.heap import loading, release_free_memory
 from paceline.runtime.machine.ports import Reservation, authority
 from paceline.runtime.programs import command, process
+from paceline.runtime.programs.pulse import send_pulses
 from paceline.runtime.programs.stop_order import wait_for_turn
 from paceline.runtime.rpc.server import WorkerServer, health_servers, stop_signals
 from paceline.runtime.rpc.trust import Trust, metrics_token
@@ -110,10 +111,12 @@ async def serve_until_stopped(
         if config.registry.redis:
             failures.append(asyncio.create_task(announce(service, port)))
         health = asyncio.create_task(_report_draining(service, [server, *probe_servers]))
+        pulses = asyncio.create_task(send_pulses())
+        await asyncio.sleep(0)  # the first pulse precedes the ready line
         process.announce(name, authority(server.host, port), service.incarnation, model_id, admin=admin)
         await asyncio.wait((stopped, *failures), return_when=asyncio.FIRST_COMPLETED)
         failed = any(failure.done() for failure in failures)
-        for task in (stopped, health, *failures):
+        for task in (stopped, health, *failures, *([pulses] if failed else [])):  # a failed engine may never close
             task.cancel()
         await server.set_serving(False)
         await service.stop()
@@ -121,6 +124,7 @@ async def serve_until_stopped(
             asyncio.wait(failures), server.stop(), *(health_server.stop(0) for health_server in probe_servers)
         )
     await asyncio.to_thread(shut_down)
+    pulses.cancel()
     return command.EXIT_FAILED if failed else 0
 
 

@@ -38,6 +38,11 @@ class ResultLoop:
         self._timeout_s = timeout_s
         self._has_changes = asyncio.Event()
         self._num_silent_checks = 0
+        self._num_results = 0
+
+    def progress(self) -> int:
+        """Even an idle engine reports regularly. See ``Watchdog``."""
+        return self._num_results
 
     def wake(self) -> None:
         self._has_changes.set()
@@ -72,6 +77,7 @@ class ResultLoop:
         while True:
             self._complete(stream, await stream.receive())
             self._num_silent_checks = 0
+            self._num_results += 1
             if self._verifier.has_answerable_rounds:
                 self.wake()
             await asyncio.sleep(0)  # a result that is already buffered would not yield
