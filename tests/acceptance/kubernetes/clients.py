@@ -1,6 +1,6 @@
 """The clients inside the cluster. The argument names a function, and the first line of input has its options as JSON.
 
-Each request prints one line of JSON. Loops stop when the input closes, and after ``MAX_DURATION_S`` at the latest.
+Each request prints one line of JSON. Loops stop at the next line of input, and after ``MAX_DURATION_S`` at the latest.
 """
 
 import asyncio
@@ -100,6 +100,8 @@ async def _converse(http: httpx.AsyncClient, *, reuse: bool) -> None:
                 history += [*turn, {"role": "assistant", "content": _answer_of(response)[0]}]
         if record["error"]:
             await asyncio.sleep(RETRY_DELAY_S)
+        if record["status"] == httpx.codes.BAD_REQUEST:  # the conversation is lost
+            return
 
 
 async def follow_ups(key: str, num_clients: int = 4) -> None:
@@ -174,8 +176,9 @@ async def chat(key: str, question: str, seed: int) -> None:
 
 
 def main(name: str) -> None:
-    options = json.loads(sys.stdin.readline())
-    threading.Thread(target=lambda: (sys.stdin.buffer.raw.read(), _stop.set()), daemon=True).start()
+    next_line = sys.stdin.buffer.raw.readline  # a buffer's lock would keep the program from exiting
+    options = json.loads(next_line())
+    threading.Thread(target=lambda: (next_line(), _stop.set()), daemon=True).start()
 
     async def bounded() -> None:
         async with asyncio.timeout(MAX_DURATION_S):

@@ -143,5 +143,5 @@ class Cluster:
 
     def diagnosis(self) -> str:
         warnings = self.kubectl("get", "events", "--field-selector=type=Warning", "--sort-by=lastTimestamp")
-        logs = ("logs", "--selector=check!=own", "--all-containers", "--prefix", "--tail=12", "--ignore-errors")
+        logs = ("logs", "--selector=check!=own", "--all-containers", "--prefix", "--tail=6", "--ignore-errors")
         return "\n".join([self.kubectl("get", "pods"), *warnings.splitlines()[-10:], self.kubectl(*logs)])

@@ -77,8 +77,10 @@ class Clients:
             subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, bufsize=0) as process,
         ):
             process.stdin.write(json.dumps({"key": self.api_key} | options).encode() + b"\n")
-            yield (load := Load(process, Path(output.name)))
-            process.communicate(timeout=FOREVER_S)
+            try:
+                yield (load := Load(process, Path(output.name)))
+            finally:  # kubectl fails to pass on the end of an input that has been idle for a minute
+                process.communicate(b"stop\n", FOREVER_S)
             load.refresh()
 
     def run(self, name: str, **options: object) -> list[Object]:

@@ -108,9 +108,7 @@ def limits(release: Release) -> Bars:
     elapsed_s = rate.records[-1]["start"] - rate.records[0]["start"]
     allowed = per_minute * (1 + elapsed_s / 60)  # a new key may send a minute's requests at once
     num_tokens = sum(record.get("tokens", 0) for record in spending.records)
-    print(
-        f"{per_minute} requests a minute: {num_served(rate.records)} served in {elapsed_s:.0f} s, of {allowed:.0f} allowed"
-    )
+    print(f"{per_minute} a minute: {num_served(rate.records)} served in {elapsed_s:.0f} s, of {allowed:.0f} allowed")
     print(f"{budget:,} tokens a month: {num_tokens:,} served")
     return {
         "the rate limit is kept within 5 %:": abs(num_served(rate.records) / allowed - 1) <= TOLERANCE,
