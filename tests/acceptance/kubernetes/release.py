@@ -39,6 +39,7 @@ class Release:
         self.current = Version(CHART, repository)
         self.clients = Clients(cluster, repository)
         self._settings: Settings | None = None
+        self._revisions: Settings = {}
 
     def use(self, settings: Settings, version: Version | None = None, values: Object = README_VALUES) -> None:
         """Install the chart, unless the last case left it with the same settings."""
@@ -53,7 +54,7 @@ class Release:
         """With ``wait``, return when a model is served and the old pods have ended."""
         version = version or self.current
         self._settings = settings
-        given = SUBSTITUTIONS | {"image.repository": version.repository} | settings
+        given = SUBSTITUTIONS | {"image.repository": version.repository} | self._revisions | settings
         options = [f"--set-json={path}={json.dumps(value)}" for path, value in given.items()]
         options += ["--values=-", TIMEOUT, *(["--wait"] if wait else [])]
         self.cluster.helm("upgrade", "--install", NAME, version.chart, *options, stdin=json.dumps(values))
@@ -63,9 +64,8 @@ class Release:
 
     def roll_out(self, *sections: str) -> None:
         """Upgrade with a change that replaces every pod of the sections `router` or `pool`."""
-        settings = self._settings
-        self.upgrade(settings | {f"{name}.podAnnotations.revision": str(time.time()) for name in sections})
-        self._settings = settings
+        self._revisions |= {f"{name}.podAnnotations.revision": str(time.time()) for name in sections}
+        self.upgrade(self._settings)
 
     def settle(self) -> None:
         """Wait until every pod is ready and the routers serve a model."""
