@@ -72,6 +72,7 @@ GROUPS: dict[str, dict[str, Run]] = {
     "Scaling": {
         "autoscale": Run("bench.scaling.autoscale", "SLO attainment and GPU-hours against fixed pools and an HPA"),
         "autoscale_hpa": Run("bench.scaling.autoscale_hpa", "An HPA that is set for latency instead of cost"),
+        "autoscale_profiles": Run("bench.scaling.autoscale_profiles", "The autoscaler with a missing or wrong profile"),
         "simulator": Run("bench.scaling.simulator", "Accuracy and speed of the cluster simulator"),
     },
     "Acceptance": {

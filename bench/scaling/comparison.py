@@ -69,8 +69,8 @@ def _run(case: Case, has_targets: bool, make_scaler: MakeScaler | None, **overri
     scenario = case.scenario.model_copy(update={"latency_targets": has_targets, **overrides})
     scaler = None
     if make_scaler is not None:
-        goals = scenario.goals.model_copy(update={"interval_s": RIVAL_INTERVAL_S})
-        scenario = scenario.model_copy(update={"goals": goals})
+        rival_goals = scenario.goals.model_copy(update={"interval_s": RIVAL_INTERVAL_S})
+        scenario = scenario.model_copy(update={"goals": overrides.get("goals", rival_goals)})
         scaler = make_scaler(scenario)
     load_type = VerifierLoad if has_targets else SessionCountLoad
     run = simulate(scenario, arrivals=case.arrivals, scaler=scaler, load_type=load_type, read=read_once)
