@@ -7,6 +7,7 @@ Only the API key that made a response can read it, because ids appear in traces 
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
@@ -63,15 +64,15 @@ class Conversations:
 
     async def admit(self, caller: Caller, recalled: Recalled) -> bool:
         """Return whether the response is to be stored. Raises Unavailable if it is, and cannot be."""
-        stores = recalled.body.get("store") is not False and self.storage.keeps_text(caller.tenant)
-        if stores or recalled.history:
-            try:
-                await self._renew_turns(caller, recalled.history, needs_room=stores)
-            except Unavailable as error:
-                if stores:
-                    message = f"the response cannot be stored: {error}; retry, or send `store: false`"
-                    raise Unavailable(message) from None
-        return stores
+        if recalled.body.get("store") is False or not self.storage.keeps_text(caller.tenant):
+            with suppress(Unavailable):
+                await self._renew_turns(caller, recalled.history)
+            return False
+        try:  # the write renews the earlier turns, which keeps that work from delaying the first token
+            await self.storage.texts.renew(self.storage.responses_of(caller.tenant), (), needs_room=True)
+        except Unavailable as error:
+            raise Unavailable(f"the response cannot be stored: {error}; retry, or send `store: false`") from None
+        return True
 
     async def keep(self, caller: Caller, recalled: Recalled, response: Item, warnings: Warnings) -> bool:
         """Store a response and return True, or add a warning."""
@@ -118,7 +119,7 @@ class Conversations:
     async def get(self, caller: Caller, response_id: str) -> dict[str, Any]:
         if (response := (await self._load(caller, [response_id], _Extent.ALL)).get(response_id)) is None:
             raise NotFound(self._why_missing(caller.tenant, response_id))
-        await self._renew_turns(caller, response.pop("input"), needs_room=False)
+        await self._renew_turns(caller, response.pop("input"))
         return response
 
     async def delete(self, caller: Caller, response_id: str) -> None:
@@ -133,9 +134,9 @@ class Conversations:
         await self.storage.close()
         await self._former.close()
 
-    async def _renew_turns(self, caller: Caller, items: Iterable[Item], *, needs_room: bool) -> None:
-        space = self.storage.responses_of(caller.tenant)
-        await self.storage.texts.renew(space, _turns(caller, items), needs_room=needs_room)
+    async def _renew_turns(self, caller: Caller, items: Iterable[Item]) -> None:
+        if names := _turns(caller, items):
+            await self.storage.texts.renew(self.storage.responses_of(caller.tenant), names, needs_room=False)
 
     async def _load(self, caller: Caller, ids: Collection[str], extent: _Extent) -> dict[str, dict[str, Any]]:
         """Return the responses that exist, by id."""
