@@ -27,7 +27,9 @@ def test_the_rule_has_every_command_and_key_prefix_in_the_source():
     sources = [path.read_text() for path in (ROOT / "services/paceline").rglob("*.py")]
     users = "\n".join(source for source in sources if "redis_client" in source)
     commands = set(re.findall(r'\(b?"([A-Z]{3,})"[,)]', users.replace('"FOLDER"', "")))
-    assert {"EXISTS", "HGETALL", "ZINCRBY"} <= commands
+    for script in (ROOT / "services/paceline").rglob("*.lua"):
+        commands |= set(re.findall(r"call\('([A-Z]+)'", script.read_text()))
+    assert {"EXISTS", "HGETALL", "ZINCRBY", "ZMSCORE"} <= commands
     assert {command.lower() for command in commands} <= {word[1:].partition("|")[0] for word in WORDS}
     assert {f"~{prefix}*" for prefix in re.findall(r'b"(pl\w:)', "".join(sources))} == {
         word for word in WORDS if word[:3] == "~pl"
@@ -71,6 +73,10 @@ async def test_a_restricted_user_is_refused_nothing_and_a_hot_prefix_returns(tmp
 
             await until(is_stored_after_use, "the prefix to be stored", lambda: log_tails(cluster.log_dir))
             await until(lambda: state_admin.keys("paceline-budgets:*"), "the usage to be stored")
+            headers = {"authorization": "Bearer key-of-ada", "idempotency-key": "job"}
+            stored = await http.post("/v1/responses", json={"input": "Hi", "max_output_tokens": 1}, headers=headers)
+            for method in ("GET", "DELETE"):
+                (await http.request(method, f"/v1/responses/{stored.json()['id']}", headers=headers)).raise_for_status()
             refused = [*await admin.acl_log(), *await state_admin.acl_log()]
             assert {entry["object"] for entry in refused} <= {"config|get"}
             await admin.flushall()

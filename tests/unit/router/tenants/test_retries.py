@@ -9,6 +9,7 @@ from paceline.types.errors import BudgetExceeded, StaleLease
 from paceline.v1 import generation_pb2 as generation
 from paceline_client import AsyncClient, OverloadedError
 
+from tests.redis_servers import state_server
 from tests.unit.router.router_kit import PROMPT, collect, tokens_of
 from tests.unit.router.router_workers import plain
 from tests.unit.router.routes.kit import WITH_FALLBACK, key_of, router, verifiers
@@ -63,6 +64,21 @@ async def test_the_sdk_pays_once_although_the_lost_call_has_spent_its_limit(tmp_
             with pytest.raises(OverloadedError, match="rate limit"):
                 await client.generate(list(PROMPT), model="big")
     assert await charged(tmp_path) == reported(tmp_path) == (13, 1)
+
+
+@pytest.mark.parametrize("limit", [{"tokens_per_month": 4}, {"tokens_per_minute": 4}, {"requests_per_minute": 1}])
+async def test_the_sdk_pays_once_when_it_retries_on_another_machine(tmp_path, limit):
+    async with verifiers() as workers, state_server() as state:
+        settings = {"tenants": {"acme": limit}, "state_redis": state.url}
+        async with (
+            router(tmp_path, workers, budget_state_folder=str(tmp_path / "one"), **settings) as one,
+            router(tmp_path, workers, budget_state_folder=str(tmp_path / "other"), **settings) as other,
+            losing_proxy(one.address) as proxy,
+            AsyncClient([proxy, other.address], api_key=key_of("acme")) as client,
+        ):
+            response = await client.generate(list(PROMPT), model="big", max_tokens=10)
+            assert (len(response.token_ids), workers[0].opened) == (10, 2)
+    assert reported(tmp_path) == (13, 1)
 
 
 @pytest.mark.parametrize("num_lost", [(0,), (1,), (10,), (5, 0), (0, 0)], ids=str)
