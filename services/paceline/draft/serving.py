@@ -16,6 +16,7 @@ from paceline.drafters.selection import default_drafter
 from paceline.runtime.machine.heap import loading
 from paceline.runtime.machine.ports import Reservation
 from paceline.runtime.programs.command import Progress
+from paceline.runtime.programs.memory_guard import exit_before_oom
 from paceline.runtime.programs.process import WARNING
 from paceline.runtime.programs.reminders import Reminders
 from paceline.runtime.worker.lifecycle import create_worker_server, load_worker_trust, serve_until_stopped
@@ -31,7 +32,12 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
     Errors from ``assemble`` propagate.
     """
     thread = EngineThread()
-    with loading(), reusing_tokenizers(), Reminders(progress, "loading the drafters") as report:
+    with (
+        exit_before_oom(progress),
+        loading(),
+        reusing_tokenizers(),
+        Reminders(progress, "loading the drafters") as report,
+    ):
         offered = await thread.run(partial(assemble, config, report))
     incarnation = uuid.uuid4().hex
     compilers = compilers_of(offered)

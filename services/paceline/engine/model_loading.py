@@ -17,6 +17,8 @@ from paceline.engine.backends.registry import select_backend
 from paceline.engine.checks.first_load import LoadChecks
 from paceline.engine.checks.quality import Quality
 from paceline.engine.hardware import processor
+from paceline.engine.kv_cache.capacity import format_bytes
+from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.layers.projection import Projector
 from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.loader import cache_folder, resolver
@@ -33,7 +35,7 @@ from paceline.engine.models.context import fix_context, longrope_boundary
 from paceline.engine.prepare import TorchOptions, WarmStart
 from paceline.engine.torch_engine import TorchEngine
 from paceline.runtime.programs.process import NOTE, WARNING
-from paceline.types.errors import Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +52,8 @@ class ModelLoader:
         model_fingerprint = fingerprint(self.local.folder, self.local.layers, scheme_of(self.options.weights))
         with _pointing_to_vllm(), contextlib.closing(self._open_cache(model_fingerprint)) as cache:
             known = cache.results
+            if known is None and self._on_cpu:
+                self._require_memory()
             model = self._load_model()
             model.generation_config.eos_token_id = end_token_ids(self.local)
             if known is None:
@@ -95,6 +99,22 @@ class ModelLoader:
     def _on_cpu(self) -> bool:
         return torch.device(self.options.device).type == "cpu"
 
+    @property
+    def _weight_bytes(self) -> int:
+        return footprint(self.local, str(self.dtype).removeprefix("torch."), self.options.weights).weights
+
+    def _require_memory(self) -> None:
+        """Packing fills memory before the KV cache's check could report the sizes. Cached weights are only mapped."""
+        reserved = 0 if self.options.kv_tokens else self.options.kv_budget.host_reserved_bytes
+        if self._weight_bytes + reserved > (available := available_bytes()):
+            raise InvalidRequest(
+                "memory",
+                problem=f"{self.model_id} needs about {format_bytes(self._weight_bytes)} for its weights, "
+                f"{format_bytes(reserved)} for other caches and more for the KV cache, "
+                f"but only {format_bytes(available)} is available",
+                hint="add memory, use a smaller model, quantise it with engine.weights or lower cache.memory_bytes",
+            )
+
     def _open_cache(self, model_fingerprint: str) -> WeightCache:
         options = replace(self.options, kv_tokens=0, context_length=None)  # they affect neither packing nor fusion
         backend = select_backend(self.dtype, torch.device("cpu"), options.numerics).backend.name if self._on_cpu else ""
@@ -104,7 +124,7 @@ class ModelLoader:
             cache_folder.cache_root() / packed_file.FOLDER,
             hashlib.sha256(repr(key).encode()).hexdigest()[:32] + suffix,
             _code_version(),
-            expected_bytes=footprint(self.local, str(self.dtype).removeprefix("torch."), options.weights).weights,
+            expected_bytes=self._weight_bytes,
             max_bytes=self.weight_cache_bytes if self._on_cpu else 0,
             log=lambda line: self.progress(NOTE + line),
         )

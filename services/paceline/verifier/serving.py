@@ -10,6 +10,7 @@ from paceline.engine.assembly import LoadedEngine
 from paceline.runtime.machine.heap import loading
 from paceline.runtime.machine.ports import Reservation
 from paceline.runtime.programs.command import Progress
+from paceline.runtime.programs.memory_guard import exit_before_oom
 from paceline.runtime.programs.reminders import Reminders
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.runtime.worker.lifecycle import create_worker_server, load_worker_trust, serve_until_stopped
@@ -29,7 +30,7 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
     """Serve until stopped (exit code 0) or until the engine fails (exit code 1). Errors from loading propagate."""
     thread = ComputeThread("engine")
     incarnation = uuid.uuid4().hex
-    with loading(), reusing_tokenizers(), Reminders(progress, "loading the model") as report:
+    with exit_before_oom(progress), loading(), reusing_tokenizers(), Reminders(progress, "loading the model") as report:
         loaded = await thread.run(partial(load, config, report))
         capture = build_capture(config, loaded.engine) if isinstance(loaded, LoadedEngine) else None
         if capture is not None and isinstance(loaded, LoadedEngine):

@@ -205,7 +205,8 @@ async def test_the_service_closes_released_requests_and_fails_with_its_idle_engi
         await bounded(service.failed.wait())
 
 
-async def test_the_service_fails_if_a_step_never_ends(caplog):
+@pytest.mark.parametrize("timeout", ["step_timeout_s", "stall_timeout_s"])
+async def test_the_service_fails_if_a_step_never_ends(caplog, timeout):
     class Hanging(ScriptedRoundEngine):
         def step(self, wait):
             assert released.wait(PATIENCE_S)
@@ -215,9 +216,12 @@ async def test_the_service_fails_if_a_step_never_ends(caplog):
     verifier, _ = make_verifier()
     start(verifier, "s")
     runs = []
-    async with serving(verifier, Hanging(), step_timeout_s=0.01, observe=runs.append) as service:
+    async with serving(verifier, Hanging(), observe=runs.append, **{timeout: 0.01}) as service:
         await bounded(service.failed.wait())
         released.set()
+    if timeout == "stall_timeout_s":  # its sessions move when its streams end
+        assert "the engine is frozen or deadlocked" in caplog.text
+        return
     assert verifier.sessions == 0
     assert runs[0].error == "EngineFailed"
     assert "has finished no step" in caplog.text

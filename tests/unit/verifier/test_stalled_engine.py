@@ -1,16 +1,14 @@
 """A worker whose engine is stalled falls silent, so that routers move its sessions, and then fails."""
 
 import asyncio
-import threading
 
 from paceline.verifier import streams
 
 from tests.unit.draft import draft_kit, draft_service_kit
-from tests.unit.verifier.round_engine_kit import ScriptedRoundEngine
-from tests.unit.verifier.test_delegating_verifier import make_verifier, serving, start
+from tests.unit.verifier.test_delegating_verifier import make_verifier
 from tests.unit.verifier.verifier_kit import opening, task
 from tests.unit.verifier.verifier_service_kit import GatedEngine, batch, served
-from tests.waiting import PATIENCE_S, bounded, until
+from tests.waiting import bounded, until
 
 FROZEN = "is frozen or deadlocked"
 
@@ -22,21 +20,6 @@ async def test_a_stuck_native_engine_fails_the_service_long_before_the_step_time
         await target.rounds().write(batch(task(source)))
         await bounded(target.service.failed.wait())
         engine.gate.set()
-    assert f"the engine {FROZEN}" in caplog.text
-
-
-async def test_a_silent_delegated_engine_fails_the_service(caplog):
-    class Hanging(ScriptedRoundEngine):
-        def step(self, wait):
-            assert released.wait(PATIENCE_S)
-            return super().step()
-
-    released = threading.Event()
-    verifier, _ = make_verifier()
-    start(verifier, "s")
-    async with serving(verifier, Hanging(), stall_timeout_s=0.02) as service:
-        await bounded(service.failed.wait())
-        released.set()
     assert f"the engine {FROZEN}" in caplog.text
 
 

@@ -15,6 +15,7 @@ from paceline.config.loading import load
 from paceline.runtime.machine.heap import loading, release_free_memory
 from paceline.runtime.machine.ports import Reservation, authority
 from paceline.runtime.programs import command, process
+from paceline.runtime.programs.memory_guard import exit_before_oom
 from paceline.runtime.programs.pulse import send_pulses
 from paceline.runtime.programs.stop_order import wait_for_turn
 from paceline.runtime.rpc.server import WorkerServer, health_servers, stop_signals
@@ -45,7 +46,7 @@ def run(service: str, description: str, kind: type[WorkerConfig], module: str, a
             if config.health_port is not None:
                 held.enter_context(closing(reserve("health_port", config.host, config.health_port)))
             process.announce_address(reservation.address)
-            with loading(collect=False):
+            with exit_before_oom(progress), loading(collect=False):
                 serve: Callable[..., Coroutine[Any, Any, int]] = importlib.import_module(module).serve
             # Waking asyncio's own loop from the engine's thread gives up the GIL, which delays the next step.
             return uvloop.run(serve(config, reservation, progress))
