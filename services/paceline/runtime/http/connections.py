@@ -5,7 +5,7 @@ receiving headers and unread bodies, and for the client to read responses. When 
 closes the oldest of the peer with the most. A new client can therefore always connect, and is served if it sends its
 request before thousands of others connect.
 
-uvicorn also shuts down by closing connections that their clients expect to reuse. See ``Connection.retire``.
+uvicorn also shuts down by closing connections that their clients expect to reuse. See ``Connection.wind_down``.
 """
 
 import asyncio
@@ -108,7 +108,7 @@ class Connection(H11Protocol):
         self.peer = peer_of(self.client[0] if self.client else "")
         self._set_deadline("sent", self._head_timeout_s)
         self._tracker.wait(self)
-        self.retire()
+        self.wind_down()
 
     def connection_lost(self, exc: Exception | None) -> None:
         for event in tuple(self._deadlines):
@@ -152,7 +152,7 @@ class Connection(H11Protocol):
         super().resume_writing()
         self._clear_deadline("read")
 
-    def retire(self) -> None:
+    def wind_down(self) -> None:
         """If the server is draining, end this connection at a point where its client loses no request.
 
         The next response announces the close. One whose headers are out cannot, so its client may send another
@@ -178,7 +178,7 @@ class Connection(H11Protocol):
     def _update_state(self) -> None:
         if self.transport.is_closing():
             return
-        self.retire()
+        self.wind_down()
         responding = self._is_responding
         if responding and self.conn.their_state is not h11.SEND_BODY:
             self._tracker.mark_active(self)

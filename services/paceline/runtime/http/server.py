@@ -127,7 +127,7 @@ class HttpServer:
         self._stop_listening()
         self._tracker.linger_s = linger_s
         for connection in self._tracker:
-            connection.retire()
+            connection.wind_down()
         while not all(connection.transport.is_closing() for connection in self._tracker):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
 
