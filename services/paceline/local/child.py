@@ -212,6 +212,7 @@ class Child:
             with self.log.open("a+b") as log:  # kept open, because it may be deleted during the start
                 return await self._run_until_ready(log)
         except OSError as error:
+            self._stop_pipe.close()
             raise StartFailed(self.spec.name, reason=str(error), log=self.log, tail="", returncode=None) from error
 
     async def _run_until_ready(self, log: BinaryIO) -> ReadyLine:
@@ -236,6 +237,7 @@ class Child:
                 raise self._failure(reason, log, log_offset, None) from None
             raise
         if ready is None:
+            self._stop_pipe.close()
             _kill_group(process.pid)  # orphans, such as tensor-parallel workers, would keep their GPU memory
             raise self._failure(_describe_exit(process.returncode), log, log_offset, process.returncode)
         if self.ready is None:
@@ -294,6 +296,7 @@ class Child:
             if self._process is not None and self.state is ChildState.READY:
                 started_at = time.monotonic()
                 detail = await self._wait_for_end(self._process)
+                self._stop_pipe.close()
                 _kill_group(self._process.pid)  # processes orphaned by the crash
                 num_restarts = 0 if time.monotonic() - started_at >= self.spec.restart.healthy_s else num_restarts
             if num_restarts >= self.spec.restart.limit:
