@@ -17,7 +17,7 @@ from paceline.v1 import draft_pb2 as pb
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 
 from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter
-from tests.waiting import PATIENCE_S, bounded
+from tests.waiting import FOREVER_S, PATIENCE_S, bounded
 
 PROMPT = (1, 2, 3, 1, 2)
 
@@ -53,6 +53,7 @@ class Cluster:
 @contextlib.asynccontextmanager
 async def served(*drafters: Drafter, **options: Any) -> AsyncIterator[Cluster]:
     worker = DraftWorker(drafters, drafters[0].name, incarnation=INCARNATION)
+    options.setdefault("stall_timeout_s", FOREVER_S)  # a test may hold the drafter for as long as the machine needs
     service = DraftService(worker, pb.DraftDescription(incarnation=INCARNATION), **options)
     server = WorkerServer("127.0.0.1", 0, services=(SERVICE_NAME,), add=add_to(service))
     port = await server.start()

@@ -113,6 +113,7 @@ async def stepped_cluster(cache=None, **settings):
         loaded.tokenizer_files,
         tiers=tiers,
         step_timeout_s=NEVER_S,
+        stall_timeout_s=NEVER_S,  # the engine stands for one that computes while it waits
     )
     server = WorkerServer("127.0.0.1", 0, services=(SERVICE_NAME,), add=add_to(service))
     async with AsyncExitStack() as stack:

@@ -24,7 +24,7 @@ from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.service import FILE_CHUNK_BYTES, SERVICE_NAME, VerifierService, add_to
 
 from tests.unit.verifier.verifier_kit import ScriptedEngine, make_verifier
-from tests.waiting import PATIENCE_S, bounded
+from tests.waiting import FOREVER_S, PATIENCE_S, bounded
 
 FILES = {"tokenizer.json": b"{}" * FILE_CHUNK_BYTES, "empty.txt": b""}
 
@@ -66,6 +66,7 @@ class Served:
 @contextlib.asynccontextmanager
 async def served(engine: ScriptedEngine | None = None, *, limits: Any = None, **options: Any) -> AsyncIterator[Served]:
     verifier, engine = make_verifier(engine, **(limits or {}))
+    options.setdefault("stall_timeout_s", FOREVER_S)  # a test may hold the engine for as long as the machine needs
     service = VerifierService(verifier, engine, pb.VerifierDescription(incarnation="inc-1"), FILES, **options)
     server = WorkerServer("127.0.0.1", 0, services=(SERVICE_NAME,), add=add_to(service))
     port = await server.start()
