@@ -104,7 +104,7 @@ class Builder:
 
     def export(self, tag: str, layout: Path, name: str) -> None:
         """Add an image to an OCI layout, which stores shared layers once."""
-        self._run(*self._buildah, "push", "--disable-compression", tag, f"oci:{layout}:{name}")
+        self._run(*self._buildah, "push", "--compression-level=1", tag, f"oci:{layout}:{name}")
 
     def prune(self) -> None:
         """Delete the layers that no tagged image uses."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from tests.acceptance.kubernetes.cluster import Bars, Cluster, Pod, Skipped
+from tests.acceptance.kubernetes.cluster import Bars, Cluster, Pod, Skipped, wait_for
 from tests.acceptance.kubernetes.load import failures, summary
 from tests.acceptance.kubernetes.release import Release
 from tests.acceptance.kubernetes.state import num_served
@@ -31,6 +31,12 @@ def _use_up_memory(cluster: Cluster, pod: Pod) -> None:
         cluster.execute(pod.name, "python", "-c", _USE_UP_MEMORY)
 
 
+def _busy_verifier(release: Release) -> Pod:
+    pod = min(release.cluster.ready_pods("verifier"), key=lambda pod: pod.container["restartCount"])
+    wait_for(lambda: release.num_sessions(pod), f"sessions on {pod.name}")
+    return pod
+
+
 def verifier_faults(release: Release) -> Bars:
     """Verifiers are deleted, run out of memory, and are killed and frozen, under load."""
     cluster = release.cluster
@@ -43,21 +49,19 @@ def verifier_faults(release: Release) -> Bars:
         print("skipped: killed and frozen verifiers, which need the node's container runtime")
     bars = {}
     with release.clients.running("streams", with_http=True, **STREAMS) as load:
+        load.wait_for_more(STREAMS["num_clients"])  # the baselines
         for name, fault in faults.items():
-            load.wait_for_more(STREAMS["num_clients"])
-            # The kubelet delays a container's repeated restarts, so each fault gets a fresh one.
-            pod = min(cluster.ready_pods("verifier"), key=lambda pod: pod.container["restartCount"])
-            started = time.time()
+            pod, started = _busy_verifier(release), time.time()
             fault(pod)
             restarted = cluster.restarted(pod)
-            elapsed_s = time.time() - started
-            stall_s = max((r.get("stall_s", 0) for r in load.refresh() if r["end"] > started), default=0)
-            print(
-                f"{name}: {restarted.last_exit['reason']}, ready after {elapsed_s:.0f} s; longest stall {stall_s:.1f} s"
-            )
+            reason, elapsed_s = restarted.last_exit["reason"], time.time() - started
+            load.wait_for_more(STREAMS["num_clients"])
+            stall_s = max(record.get("stall_s", 0) for record in load.records if record["end"] > started)
+            print(f"{name}: {reason}, ready after {elapsed_s:.0f} s; longest stall {stall_s:.1f} s")
             if name == "out of memory":
-                bars["the kernel kills it for its memory:"] = restarted.last_exit["reason"] == "OOMKilled"
-                load.wait_for_more(STREAMS["num_clients"])
+                bars["the kernel kills it for its memory:"] = reason == "OOMKilled"
+                # The kubelet delays repeated restarts, so the next faults need two pods that have had none.
+                wait_for(partial(release.num_sessions, restarted), "sessions on the restarted verifier")
                 cluster.delete_pod(restarted)
                 release.settle()
                 print("deleted: replaced")

@@ -5,7 +5,6 @@ import re
 import urllib.parse
 from collections import Counter
 from contextlib import suppress
-from pathlib import Path
 
 import yaml
 from huggingface_hub import constants
@@ -24,7 +23,7 @@ GUIDE = ROOT / "docs/guides/kubernetes.md"
 
 
 def download() -> None:
-    for model in (MODEL, resolver.DEMO, resolver.DEMO_REPOSITORY):
+    for model in (MODEL, resolver.DEMO):
         resolver.resolve(model)
 
 
@@ -39,10 +38,10 @@ def _models(release: Release) -> Settings:
         mount = {"name": "models", "mountPath": "/models"}
         container = {"image": release.clients.image, "command": ["sleep", "infinity"], "volumeMounts": [mount]}
         cluster.start_pod("models", container, [{"name": "models", "persistentVolumeClaim": {"claimName": "models"}}])
-        hub = Path(constants.HF_HUB_CACHE)
-        folders = [hub / f"models--{name.replace('/', '--')}" for name in (MODEL, resolver.DEMO_REPOSITORY)]
-        parts = [path.relative_to(hub) for folder in folders for path in folder.iterdir() if path.name != "blobs"]
-        cluster.copy_to("models", "/models/huggingface/hub", "--dereference", f"--directory={hub}", *parts)
+        hub, repository = constants.HF_HUB_CACHE, f"models--{MODEL.replace('/', '--')}"
+        cluster.copy_to("models", "/models/huggingface/hub", "--dereference", "--exclude=blobs", f"-C{hub}", repository)
+        demo = resolver.demo_folder()
+        cluster.copy_to("models", "/models/paceline/models", "--dereference", f"-C{demo.parent}", demo.name)
     return {"pool.models": {"claim": "models", "fetch": False}}
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from tests.acceptance.kubernetes.cluster import Cluster, wait_for
+from tests.acceptance.kubernetes.cluster import Cluster, Pod, wait_for
 from tests.acceptance.kubernetes.load import Clients
 from tests.deploy.helm import CHART, ROOT, Object, ToolError
 
@@ -96,6 +96,11 @@ class Release:
 
     def valkey_counter(self, component: str, name: str) -> int:
         return int(re.findall(rf"(?m)^{name}:(\d+)", self.valkey(component, "info"))[0])
+
+    def num_sessions(self, verifier: Pod) -> float:
+        options = {"hosts": [verifier.address], "port": 9001, "path": "/metrics", "key": self._secret("metrics-token")}
+        (record,) = self.clients.run("get", **options)
+        return sum(map(float, re.findall(r"(?m)^paceline_sessions(?:{.*})? (\S+)", record["body"])))
 
     def uninstall(self) -> None:
         self._settings = None
