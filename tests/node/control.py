@@ -32,8 +32,8 @@ class Node:
             self._ctr("images", "import", "-", stdin=tar.stdout)
 
     def signal_container(self, container_id: str, number: signal.Signals) -> None:
-        """Signal all of a container's processes. From inside, SIGKILL and SIGSTOP would not reach the first."""
-        self._ctr("tasks", "kill", "--all", f"--signal={number.name}", container_id.removeprefix("containerd://"))
+        """Signal a container's first process, which SIGKILL and SIGSTOP would not reach from inside."""
+        self._ctr("tasks", "kill", f"--signal={number.name}", container_id.removeprefix("containerd://"))
 
     def _ctr(self, *arguments: str, stdin: object = None) -> str:
         command = ["nsenter", f"--target={self.init_pid}", "--mount", "ctr", "--namespace=k8s.io", *arguments]
