@@ -86,9 +86,9 @@ def on_node(ip_version: int = 4) -> Iterator[Node]:
     variables = {"PATH": f"{SEARCH_PATH}:{os.environ['PATH']}", "KUBECONFIG": str(layout.kubeconfig), "no_proxy": "*"}
     with ExitStack() as stack:
         stack.enter_context(mock.patch.dict(os.environ, variables))
+        until_blocking(lambda: layout.ready.exists() or not _keeper_of(layout), "another node to start or stop")
         if not _keeper_of(layout):
             stack.enter_context(_started(layout))
-        until_blocking(layout.ready.exists, "the node")
         (unshare,) = _keeper_of(layout).children()
         (init,) = unshare.children()
         stack.enter_context(_in_network_of(init.pid))

@@ -56,6 +56,7 @@ def main(layout: Layout) -> None:
         )
         stack.enter_context(node)
         stack.callback(node.kill)
+        stack.callback(layout.ready.unlink, missing_ok=True)
         stack.callback(_on_signals, lambda *_: None)
         sys.stdin.read()
 
