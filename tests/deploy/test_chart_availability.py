@@ -43,13 +43,16 @@ def test_routers_can_ask_each_other_whether_any_has_a_verifier():
     assert rule in named(objects, "NetworkPolicy")["router"]["spec"]["ingress"]
 
 
-def test_a_frozen_container_is_killed_within_30_s_but_a_loading_or_briefly_silent_one_is_not():
+def test_a_frozen_worker_is_killed_within_30_s_but_a_loading_or_briefly_silent_one_is_not():
     probed = [one for pod in pod_specs(objects_of("autoscaler")) for one in pod["containers"] if "livenessProbe" in one]
     assert sorted(one["name"] for one in probed) == ["autoscaler", "draft", "redis", "router", "verifier"]
     for container in probed:
         start, live = container["startupProbe"], container["livenessProbe"]
         silence_s = (live["failureThreshold"] - 1) * live["periodSeconds"] + live["timeoutSeconds"]
-        assert 20 <= silence_s <= 30 - live["periodSeconds"] - live["terminationGracePeriodSeconds"]
+        if container["name"] == "router":  # unlike a worker's, its streams cannot move
+            assert silence_s == 100
+        else:
+            assert 20 <= silence_s <= 30 - live["periodSeconds"] - live["terminationGracePeriodSeconds"]
         assert start["periodSeconds"] <= 2
         assert start["periodSeconds"] * start["failureThreshold"] >= 300
 

@@ -119,9 +119,12 @@ image: {{ $image.repository }}/{{ empty .pool | ternary "router" (empty .vllm | 
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
 
-{{/* Kills a container within 30 s of freezing, but none that answers once in 20 s. A frozen process cannot drain. */}}
+{{/*
+Kills a container within 30 s of freezing, but none that answers once in 20 s. A frozen process cannot drain.
+A router gets 100 s: readiness already diverts new clients, and killing one that is only starved of CPU ends its streams.
+*/}}
 {{- define "paceline.livenessTiming" -}}
-periodSeconds: 5, failureThreshold: 4, terminationGracePeriodSeconds: 2
+periodSeconds: 5, failureThreshold: {{ eq (toString .component) "router" | ternary 20 4 }}, terminationGracePeriodSeconds: 2
 {{- end }}
 
 {{/* Liveness tolerates several failures; readiness fails at the first. A worker's health port opens once its model is loaded. */}}
