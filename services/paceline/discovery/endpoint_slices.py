@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing
 from http import HTTPStatus
 
-from paceline.discovery.kube import KubeError, Object, connected
+from paceline.discovery.kube import Kube, KubeError, Object, connected
 from paceline.runtime.machine.ports import authority
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.workers import Member, Side
@@ -20,6 +20,7 @@ from paceline.types.workers import Member, Side
 log = logging.getLogger(__name__)
 
 SIDE_LABEL = "app.kubernetes.io/component"
+SERVICE_LABEL = "kubernetes.io/service-name"
 PORT_NAME = "grpc"
 FIRST_PAUSE_S = 0.1
 MAX_PAUSE_S = 2.0
@@ -57,6 +58,16 @@ async def members(
             else:
                 warn(f"registry ({error.status or 'no response'}): %s; keeping the current worker list", error)
         await sleep(pause_s)
+
+
+async def ready_hosts(kube: Kube, service: str) -> list[str] | None:
+    """Return the addresses of a Service's ready pods, or None if it has no slices. Raises KubeError."""
+    slices = (await kube.call("GET", "endpointslices", labelSelector=f"{SERVICE_LABEL}={service}"))["items"]
+    if not slices:
+        return None
+    family = min(item["addressType"] for item in slices)  # or a dual-stack pod would count twice
+    endpoints = (one for item in slices if item["addressType"] == family for one in item.get("endpoints") or ())
+    return sorted({one["addresses"][0] for one in endpoints if one.get("conditions", {}).get("ready") is not False})
 
 
 def _slice_members(resource: Object) -> Iterator[Member]:

@@ -1,7 +1,9 @@
 """What the autoscaler reads from the metrics of today's services, and of those of release 0.6.0."""
 
 import pytest
-from paceline.scaling.autoscaler.scraping import ActivityTracker
+from paceline.discovery.kube import connected
+from paceline.scaling.autoscaler.scraping import ActivityTracker, Scraper
+from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.scaling.planning.observation import Activity, VerifierReport
 from paceline.scaling.planning.performance import Performance
 from paceline.scaling.planning.settings import Profile
@@ -9,6 +11,8 @@ from paceline.verifier.metrics import VerifierMetrics
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 
+from bench.lib.ports import free_port
+from tests.kube_api import kube_api
 from tests.unit.verifier.verifier_kit import ScriptedEngine, Words
 
 OLD_VERIFIER = 'paceline_kv_tokens{state="held"} 600\npaceline_kv_tokens{state="free"} 400\n'
@@ -65,3 +69,21 @@ def test_requests_wait_either_for_a_verifier_or_for_a_slot(held, placed: int, ex
     stages = [f'overload_queue_requests_total{{stage="{s}"}} {n}' for s, n in (("offered", 50), ("placed", placed))]
     activity = activity_of("requests_waiting 20", *stages, *held)
     assert (activity.waiting, activity.throttled) == expected
+
+
+async def test_a_services_pods_are_scraped_as_soon_as_they_are_ready_without_waiting_for_dns(tmp_path) -> None:
+    def put_slice(family, **hosts):
+        endpoints = [{"addresses": [host], "conditions": {"ready": is_ready}} for host, is_ready in hosts.items()]
+        api.put("endpointslices", {"metadata": {"name": family}, "addressType": family, "endpoints": endpoints})
+
+    async def scraped_hosts():
+        return list((await scraper.scrape())["router"])
+
+    async with kube_api(tmp_path) as api, connected() as kube:
+        scraper = Scraper(AutoscalerConfig(router_metrics=f"http://localhost:{free_port()}/metrics"), "", kube)
+        assert await scraped_hosts() in (["127.0.0.1"], ["::1"])  # it names no Service
+        put_slice("IPv4", **{"127.0.0.2": False})
+        assert await scraped_hosts() == []
+        put_slice("IPv4", **{"127.0.0.2": True, "127.0.0.3": False})
+        put_slice("IPv6", **{"::1": True})
+        assert await scraped_hosts() == ["127.0.0.2"]

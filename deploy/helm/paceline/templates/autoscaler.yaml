@@ -30,6 +30,7 @@ goals:
   verbs: [get, update]
 - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [{{ .name }}], verbs: [get, update, delete]}  # to set its owner
 - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
+- {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list]}
 - {apiGroups: [""], resources: [events], verbs: [create]}
 {{- end }}
 

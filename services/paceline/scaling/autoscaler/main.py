@@ -57,7 +57,7 @@ async def serve(config: AutoscalerConfig) -> None:
     identity = f"{socket.gethostname()}_{uuid.uuid4().hex[:8]}"
     async with AsyncExitStack() as stack:
         kube = await stack.enter_async_context(connected())
-        scrape = Scraper(config, token).scrape
+        scrape = Scraper(config, token, kube).scrape
         tracing = setup(config.telemetry, "autoscaler", identity)
         stack.callback(tracing.shutdown)
         elector = LeaderElector(kube, config.lease, identity, time.monotonic)

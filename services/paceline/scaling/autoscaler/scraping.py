@@ -6,6 +6,7 @@ Counters are tracked per process, so that a process that joins, leaves or restar
 import asyncio
 import logging
 import math
+import re
 import socket
 import ssl
 from collections import defaultdict
@@ -15,6 +16,8 @@ from typing import NamedTuple
 
 import httpx
 
+from paceline.discovery.endpoint_slices import ready_hosts
+from paceline.discovery.kube import Kube, KubeError
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.scaling.planning.observation import Activity, VerifierReport
@@ -26,6 +29,7 @@ from paceline.types.workers import Side
 log = logging.getLogger(__name__)
 
 TIMEOUT_S = 3.0
+_SERVICE_NAME = re.compile(r"[a-z][a-z0-9-]*")
 MAX_RESPONSE_BYTES = 16 << 20
 MAX_REPORTED = 1e12  # bounds a verifier's step times and limits
 ROUTER = "router"
@@ -164,10 +168,11 @@ def _counter_deltas(before: Mapping[str, float], after: Mapping[str, float]) -> 
 
 
 class Scraper:
-    """Scrapes every address that each URL's host resolves to. Raises OSError if ``router_ca_file`` is unreadable."""
+    """Scrapes every address that each URL's host stands for. Raises OSError if ``router_ca_file`` is unreadable."""
 
-    def __init__(self, config: AutoscalerConfig, token: str) -> None:
+    def __init__(self, config: AutoscalerConfig, token: str, kube: Kube | None = None) -> None:
         self._config = config
+        self._kube = kube
         self._warn = RateLimitedLogger(log)
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
         self._tls = self._load_tls_context()
@@ -200,15 +205,29 @@ class Scraper:
 
     async def _scrape_service(self, client: httpx.AsyncClient, url: httpx.URL) -> dict[str, str | None] | None:
         """Return None if DNS fails, which must not be mistaken for a pool without workers."""
+        hosts = await self._pods_of_service(url.host)
+        if hosts is None and (hosts := await self._resolve(url)) is None:
+            return None
+        texts = await asyncio.gather(*(self._fetch(client, url, host) for host in hosts))
+        return dict(zip(hosts, texts, strict=True))
+
+    async def _pods_of_service(self, name: str) -> list[str] | None:
+        """Return None unless it names a Service in this namespace. A cluster's DNS hides new pods for up to 30 s."""
+        if self._kube is not None and _SERVICE_NAME.fullmatch(name):
+            try:
+                return await ready_hosts(self._kube, name)
+            except KubeError as error:
+                self._warn("cannot list the EndpointSlices of %s, so using DNS: %s", name, error)
+        return None
+
+    async def _resolve(self, url: httpx.URL) -> list[str] | None:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 records = await asyncio.get_running_loop().getaddrinfo(url.host, url.port) if url.host else []
         except OSError as error:
-            return {} if error.errno in {socket.EAI_NONAME, socket.EAI_NODATA} else None
+            return [] if error.errno in {socket.EAI_NONAME, socket.EAI_NODATA} else None
         # Use one address family only, or a dual-stack pod would count twice.
-        hosts = sorted({str(address[0]) for family, *_, address in records if family == records[0][0]})
-        texts = await asyncio.gather(*(self._fetch(client, url, host) for host in hosts))
-        return dict(zip(hosts, texts, strict=True))
+        return sorted({str(address[0]) for family, *_, address in records if family == records[0][0]})
 
     async def _fetch(self, client: httpx.AsyncClient, url: httpx.URL, host: str) -> str | None:
         extensions = {"sni_hostname": self._config.router_name or url.host}
