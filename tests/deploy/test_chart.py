@@ -307,9 +307,10 @@ def test_the_autoscaler_reads_a_draft_pool_that_it_does_not_own(drafts: Object, 
     assert config.get("drafts") == expected
 
 
-def test_the_autoscaler_role_covers_scaling_leases_and_events() -> None:
+def test_the_autoscaler_role_covers_scaling_discovery_leases_and_events() -> None:
     rules = named(objects_of("autoscaler"), "Role")["autoscaler"]["rules"]
-    assert {resource for rule in rules for resource in rule["resources"]} == {"deployments/scale", "leases", "events"}
+    resources = {resource for rule in rules for resource in rule["resources"]}
+    assert resources == {"deployments/scale", "endpointslices", "leases", "events"}
 
 
 # Pitfalls reported for other charts. Rollouts are in tests/unit/discovery, and scale to zero among the invalid values.
