@@ -121,6 +121,11 @@ async def test_usage_moves_from_the_former_server_which_gets_none_of_other_tenan
         await spend(old, "late", 20)
         now += RECHECK_INTERVAL_S
         assert await spend(new, "late", 0) == 25
+        month_s, keys = 31 * 86_400, await run_command(admin, "KEYS", "*")
+        now += month_s
+        assert [await spend(new, "late", 1) for _ in range(2)] == [1, 2]
+        assert sorted(await run_command(admin, "KEYS", "*")) == sorted(keys), "it is not used in the next month"
+        now -= month_s
         await cache.stop()
         assert await spend(new, "early", 1) == 14
         assert [await spend(later, tenant, 0) for tenant in ("early", "late")] == [14, 25]

@@ -3,6 +3,7 @@
 from paceline.config.router import RouterConfig
 from paceline.redis_client.client import RedisClient
 from paceline.router.shared_state import CARRY_OVER, cluster_trusts, former_redis_url
+from paceline.router.tenants.budgets.ledger import current_periods
 from paceline.router.tenants.budgets.redis_store import RedisCounters, budget_namespace
 from paceline.router.tenants.budgets.stores import Counters
 
@@ -30,10 +31,14 @@ class FormerCounters:
 
     def __init__(self, counters: RedisCounters) -> None:
         self._counters = counters
-        self._has_usage: set[str] = set()  # tenants
+        self._month = ""
+        self._has_usage: set[str] = set()  # tenants, in that month
         self._next_check_at: dict[str, float] = {}  # by tenant
 
     async def exchange(self, counters: Counters, now: float) -> Counters:
+        month, _ = current_periods(now)["month"]
+        if month != self._month:
+            self._month, self._has_usage = month, set()
         asked = {
             account: values if account.tenant in self._has_usage else {}
             for account, values in counters.items()
