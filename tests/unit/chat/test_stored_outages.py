@@ -69,6 +69,18 @@ async def test_only_requests_that_need_storing_are_refused_and_before_any_work(f
         assert [response.status_code for response in others] == [200 if fault is fill else 503] * 3
 
 
+async def test_a_long_stream_sends_the_server_as_many_commands_as_a_short_one():
+    script, counts = Script("High tide is at noon. " * 20), []
+    async with two_routers(script) as (redis, served, _), Redis.from_url(redis.url) as raw:
+        for number, max_tokens in enumerate((16, 16, 400)):  # the first also opens the connections
+            await raw.config_resetstat()
+            body = {"input": f"Question {number}", "stream": True, "max_output_tokens": max_tokens}
+            answer = await served.http.post(PATH, json=body)
+            assert f'"output_tokens":{max_tokens},' in answer.text
+            counts.append((await raw.info("commandstats"))["cmdstat_eval"]["calls"])
+    assert counts[1] == counts[2]
+
+
 @pytest.mark.parametrize("stream", [False, True])
 async def test_a_response_that_ends_during_a_restart_waits_until_other_routers_can_read_it(stream):
     script = Script("High tide is at noon.")
