@@ -17,7 +17,7 @@ from paceline.config.loading import load
 from paceline.config.router import RouterConfig
 from paceline.router.serve.checks import check_config
 from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
-from paceline.router.shared_state import has_former_network_redis
+from paceline.router.shared_state import former_redis_url, is_network_redis
 from paceline.runtime.machine.heap import loading
 from paceline.runtime.machine.ports import Reservation
 from paceline.runtime.programs import command, process
@@ -61,7 +61,7 @@ def _serve(config: RouterConfig, *, parent_holds_ports: bool) -> int:
         http_port = stack.enter_context(closing(reserve("http_port", config.http_host, config.http_port)))
         if config.health_port is not None:
             stack.enter_context(closing(reserve("health_port", config.grpc_host, config.health_port)))
-        if not config.state_redis and has_former_network_redis(config):
+        if not config.state_redis and is_network_redis(former_redis_url(config)):
             from paceline.router.serve.sole_router import sole_router  # noqa: PLC0415  # redis-py is slow to import
 
             stack.enter_context(sole_router(config, f"{socket.gethostname()} ({http_port.address})"))

@@ -79,9 +79,8 @@ class GuardrailMonitor:
         self._refusal = ""  # why the file is invalid
         self._webhook = ""
         self._config = config
-        shared = self._shared = redis_stores(config, "guardrails") if self._path else []
-        self._redis = shared[0] if shared else None
-        self._stores: list[Store] = [_folder_store(config), *shared]
+        self._shared = redis_stores(config, "guardrails") if self._path else []  # they have one client
+        self._stores: list[Store] = [_folder_store(config), *self._shared]
         self._stored_keys: dict[Store, set[str]] = {}  # the entries to delete once they leave the rules
         self._available = dict.fromkeys((store.name for store in self._stores), False)
         self._sessions: dict[str, _Session] = {}
@@ -114,14 +113,14 @@ class GuardrailMonitor:
         if self._tasks:
             self._tasks = []
             await self._sync_all()
-        if self._redis is not None:
-            await self._redis.client.close()
+        if self._shared:
+            await self._shared[0].client.close()
 
     def status(self) -> GuardrailStatus:
         guardrails = self.guardrails
         version = guardrails.label if self._loaded_at else ""
         unavailable = tuple(name for name, available in self._available.items() if not available)
-        shared = self._redis is not None
+        shared = bool(self._shared)
         return GuardrailStatus(
             version, self._refusal, shared, unavailable, guardrails.fired_rules(), guardrails.canaries()
         )
@@ -274,7 +273,7 @@ class GuardrailMonitor:
             decision, decided_at = await self._alerts.get()
             # Replicas that reach the same decision before hearing of each other's send one alert between them.
             identity = repr(decision if decision.event == "refused" else replace(decision, words=""))
-            if self._redis is not None and not await self._redis.claim(identity, self._replica):
+            if self._shared and not await self._shared[0].claim(identity, self._replica):
                 continue
             alert = {"text": str(decision), "time": decided_at, **asdict(decision)}
             async with await asyncio.to_thread(webhook_client) as client:  # most routers never need one

@@ -17,9 +17,8 @@ def former_redis_url(config: RouterConfig) -> str:
     return config.registry.redis or config.affinity_redis
 
 
-def has_former_network_redis(config: RouterConfig) -> bool:
-    """A server on a Unix socket, such as that of `paceline serve`, is taken to belong to this router alone."""
-    url = former_redis_url(config)
+def is_network_redis(url: str) -> bool:
+    """A server on a Unix socket, such as that of `paceline serve`, is taken to start and end with its routers."""
     return bool(url) and not url.startswith("unix:")
 
 

@@ -128,7 +128,7 @@ class Attempt:
             self._outcome = Retried(self._storage, partial(self._write_outcome, is_charged))
 
     async def settle(self, *, is_charged: bool) -> None:
-        """As ``end``, but wait briefly for the write, since the client may repeat the request at once."""
+        """End the attempt and wait briefly until its outcome is stored, since the client may retry at once."""
         self.end(is_charged=is_charged)
         if self._outcome is not None:
             await self._outcome.wait(OUTCOME_WAIT_S)

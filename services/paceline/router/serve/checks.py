@@ -14,7 +14,7 @@ from paceline.config.router import RouterConfig
 from paceline.files import output_kinds
 from paceline.files.outputs import check_output
 from paceline.files.paths import expand_path
-from paceline.router.shared_state import cluster_trusts, has_former_network_redis, state_required
+from paceline.router.shared_state import cluster_trusts, former_redis_url, is_network_redis, state_required
 from paceline.router.tenants.auth import load_keys
 from paceline.runtime.machine.ports import host_of
 from paceline.runtime.rpc.certificates import Certificates
@@ -78,6 +78,6 @@ def _check_state(config: RouterConfig, warn: Callable[[str], None]) -> None:
 
         if warning := durability_warning(config):
             # A router that discovers its workers or has a remote Redis is replaced routinely, unlike a whole `serve`.
-            if config.registry.selector or has_former_network_redis(config):
+            if config.registry.selector or is_network_redis(former_redis_url(config)):
                 raise InvalidRequest("api_keys_file", problem=warning)
             warn(warning)

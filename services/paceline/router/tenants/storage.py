@@ -7,7 +7,7 @@ from typing import Any
 
 from paceline.config.router import RouterConfig
 from paceline.redis_client.client import RedisClient
-from paceline.router.shared_state import CARRY_OVER, former_redis_url, local_folder
+from paceline.router.shared_state import CARRY_OVER, former_redis_url, is_network_redis, local_folder
 from paceline.router.state_server import state_client
 from paceline.router.tenants.auth import Keys
 from paceline.router.tenants.budgets.file_store import SqliteCounters
@@ -31,8 +31,7 @@ def durability_warning(config: RouterConfig, mount_table: Path = MOUNT_TABLE) ->
     """Return why budget usage would not outlive this router's container or a reboot, or an empty string."""
     folder = _budget_folder(config)
     place = mount_of(folder, mount_table).temporary_place
-    # A server on a Unix socket, such as that of `paceline serve`, is taken to end with the router.
-    if not place or (config.state_redis and not config.state_redis.startswith("unix:")):
+    if not place or is_network_redis(config.state_redis):
         return ""
     return (
         f"budgets will reset when this router is replaced: {folder} is {place}; "

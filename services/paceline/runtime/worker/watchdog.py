@@ -1,4 +1,7 @@
-"""Detects an engine that has work but does nothing. However long its work takes, one that computes is left alone."""
+"""Detects a stalled engine: one that has work, but neither finishes a step nor uses the processor.
+
+A slow step is not a stall, however long it takes.
+"""
 
 import asyncio
 from collections.abc import Callable

@@ -12,7 +12,7 @@ from typing import Any
 from paceline.config.router import RouterConfig
 from paceline.redis_client.client import Command, RedisClient
 from paceline.router.http.storage.service import REDIS_BUDGET_S
-from paceline.router.shared_state import former_redis_url
+from paceline.router.shared_state import CARRY_OVER, former_redis_url
 from paceline.runtime.threads.offload import offload
 from paceline.types.errors import Unavailable
 
@@ -52,7 +52,7 @@ class FormerResponses:
 
     async def _execute(self, commands: Sequence[Command]) -> list[Any]:
         if self._url and commands:
-            self._client = self._client or RedisClient(self._url, budget_s=REDIS_BUDGET_S, purpose="former responses")
+            self._client = self._client or RedisClient(self._url, budget_s=REDIS_BUDGET_S, purpose=CARRY_OVER)
             with suppress(Unavailable):
                 return await self._client.execute_or_raise(commands)
         return []

@@ -63,7 +63,7 @@ class Storage:
         return Space("idempotency", tenant, KEYS_BYTES, KEY_TTL_S)
 
     async def write(self, space: Space, packed: Packed, renewed: Collection[bytes] = ()) -> None:
-        """Add an entry to ``texts``. Of a large one, send only the nodes that are new."""
+        """Store an entry in ``texts``. For a large one, ask which nodes the store lacks, and send only those."""
 
         async def send(keys: Collection[bytes]) -> bool:
             nodes = await offload(space.tenant, partial(packed.encode, keys), num_bytes=packed.num_bytes)
