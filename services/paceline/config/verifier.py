@@ -9,7 +9,8 @@ from paceline.config.common import EngineConfig, WorkerConfig
 from paceline.types.params import MAX_STOP_STRING_CHARS, MAX_STOP_STRINGS
 from paceline.types.table_sizes import TRACKED_BLOCKS
 
-_COPY_BUFFER_BYTES = 1 << 30  # between vLLM and the cache tiers: staging, loads in progress and write queues
+DEFAULT_CACHE_BYTES = 1 << 30  # of the memory tier without a GPU
+TRANSIT_BYTES = 512 << 20  # beyond the memory tier's capacity, for blocks that are being read or written
 
 
 class CaptureConfig(StrictConfig):
@@ -32,10 +33,11 @@ class CaptureConfig(StrictConfig):
 class CacheConfig(StrictConfig):
     """Prefix cache tiers outside the engine's KV cache: host memory, Redis and disk."""
 
-    never_blank = ("tenant_bytes", "ttl_s")
+    never_blank = ("memory_bytes", "tenant_bytes", "ttl_s")
 
-    memory_bytes: int = Field(1 << 30, ge=0)
-    """Capacity of the host memory tier. 0 disables all tiers."""
+    memory_bytes: int | None = Field(None, ge=0)
+    """Capacity of the host memory tier. 0 disables all tiers. Null means 1 GiB, or on vLLM with a GPU, that GPU's share
+    of the free memory."""
     tenant_bytes: int | None = Field(None, ge=1)
     """Per-tenant limit in the memory tier, enforced by LRU eviction. Null means no limit."""
     redis: str = ""
@@ -53,17 +55,11 @@ class CacheConfig(StrictConfig):
     """Lifetime of a block in Redis and on disk, from when it was written. Null keeps it until it is evicted."""
     write: Literal["selective", "through", "back"] = "selective"
     """When blocks are written to Redis and disk: on second use (`selective`), immediately (`through`), or on eviction
-    from memory (`back`). On vLLM, `selective` writes long prompts on first use as long as a quarter of them get a
-    second. A verifier that drains also writes its latest prompts."""
+    from memory (`back`). `selective` writes long prompts on first use, as long as a quarter of them get a second. A
+    verifier that drains also writes its latest prompts."""
     tracked_blocks: int = Field(TRACKED_BLOCKS, ge=1)
     """Number of blocks that are remembered as written to Redis, and to disk, so that they are not written again. Each
     takes about 200 bytes."""
-
-    @property
-    def serves_gpus(self) -> bool:
-        """Whether vLLM uses the tiers. The default memory tier alone is smaller than a GPU's cache."""
-        has_stores = bool(self.redis or self.folder or self.more_folders)
-        return self.memory_bytes > (0 if has_stores else CacheConfig().memory_bytes)
 
 
 LOOKUP_TOKENS = 31
@@ -199,5 +195,6 @@ class VerifierConfig(WorkerConfig):
     @property
     def host_cache_bytes(self) -> int:
         """Host memory that the prefix cache and both capture buffers may grow to."""
-        buffer_bytes = _COPY_BUFFER_BYTES if self.engine.name == "vllm" and self.cache.serves_gpus else 0
-        return self.cache.memory_bytes + buffer_bytes + (2 * self.capture.memory_bytes if self.capture.folder else 0)
+        tier_bytes = DEFAULT_CACHE_BYTES if self.cache.memory_bytes is None else self.cache.memory_bytes
+        transit_bytes = TRANSIT_BYTES if tier_bytes and self.engine.name == "vllm" else 0  # which a GPU pins
+        return tier_bytes + transit_bytes + (2 * self.capture.memory_bytes if self.capture.folder else 0)

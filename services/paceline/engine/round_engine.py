@@ -107,6 +107,7 @@ class BatchResult:
     num_recomputed_tokens: int = 0  # likewise, because of preemption
     num_decode_rows: int = 0  # that really ran, including fillers; 0 if the step had a prefill
     tree_lead_s: float = 0.0  # how long before the end of this step the next one took its trees
+    prefills: list[tuple[int, int]] = field(default_factory=list)  # the ranges of prompt positions that it computed
 
 
 # Returns each decode's rows of drafts and fillers, given the widths that full graphs take.

@@ -7,27 +7,23 @@ block's key adds the memory layout, so the same tokens in another layout are ano
     record = header ‖ payload
     header = magic, schema, payload length, payload XXH3 checksum, key, and a checksum of these fields
 
-The header holds the key so that a misplaced record is detected. Tiers treat records as opaque; the consumer verifies
-them with ``unseal``.
+The header holds the key so that a misplaced record is detected. Stores treat records as opaque, and their reader
+verifies them with ``unseal``.
 """
 
 import hashlib
 import struct
-from collections.abc import Sequence
 
 import xxhash
 
 SCHEMA = 1  # incremented when the format changes; part of every key
 KEY_BYTES = 32
 HEADER_BYTES = 64
-PIECE_BYTES = 4 << 20  # a larger state is split, so that no record takes long to fetch
 _MAGIC = b"PLkv"
 _FIELDS = struct.Struct("<4sHHQQ32s")
 _CHECKSUM = struct.Struct("<Q")
 
 Buffer = bytes | memoryview
-Record = tuple[Buffer, ...]
-"""The header and the payload buffers, left unjoined to avoid a copy."""
 
 
 class CorruptRecordError(ValueError):
@@ -47,54 +43,26 @@ def make_key(chain: bytes, layout: bytes, segment: str = "") -> bytes:
     return hashlib.sha256(layout + chain + segment.encode()).digest()
 
 
-def seal(key: bytes, payload: Sequence[Buffer]) -> Record:
-    """Build a record by prefixing the payload buffers with a header."""
+def make_header(key: bytes, payload: Buffer) -> bytes:
     assert len(key) == KEY_BYTES, len(key)
-    checksum = xxhash.xxh3_64()
-    for part in payload:
-        checksum.update(part)
-    fields = _FIELDS.pack(_MAGIC, SCHEMA, 0, sum(len(part) for part in payload), checksum.intdigest(), key)
-    return (fields + _CHECKSUM.pack(xxhash.xxh3_64_intdigest(fields)), *payload)
-
-
-def seal_in_place(key: bytes, record: bytearray) -> memoryview:
-    """Write the header into the space reserved at the start of ``record``, which must not change afterwards."""
-    (header, _) = seal(key, [memoryview(record)[HEADER_BYTES:]])
-    record[:HEADER_BYTES] = header
-    return memoryview(record).toreadonly()
-
-
-def record_nbytes(record: Record) -> int:
-    return sum(len(part) for part in record)
-
-
-def payload_bytes(key: bytes, header: Buffer) -> int:
-    """Validate a header against ``key`` and return the payload length. Raises CorruptRecordError."""
-    if len(header) < HEADER_BYTES:
-        raise CorruptRecordError(f"expected a header of {HEADER_BYTES} bytes, got {len(header)}")
-    fields = bytes(header[: _FIELDS.size])
-    (stored_checksum,) = _CHECKSUM.unpack_from(header, _FIELDS.size)
-    magic, schema, _, length, _, stored_key = _FIELDS.unpack(fields)
-    if (magic, schema) != (_MAGIC, SCHEMA) or stored_checksum != xxhash.xxh3_64_intdigest(fields):
-        raise CorruptRecordError("invalid record header")
-    if stored_key != key:
-        raise CorruptRecordError(f"expected the record of {key.hex()[:16]}, got that of {stored_key.hex()[:16]}")
-    return int(length)
-
-
-def unchecked_payload(key: bytes, record: Buffer) -> memoryview:
-    """Return the payload of a record that never left this process, checking only its header and length."""
-    length = payload_bytes(key, record)
-    payload = memoryview(record)[HEADER_BYTES:]
-    if len(payload) != length:
-        raise CorruptRecordError(f"expected a payload of {length} bytes, got {len(payload)}")
-    return payload
+    fields = _FIELDS.pack(_MAGIC, SCHEMA, 0, len(payload), xxhash.xxh3_64_intdigest(payload), key)
+    return fields + _CHECKSUM.pack(xxhash.xxh3_64_intdigest(fields))
 
 
 def unseal(key: bytes, record: Buffer) -> memoryview:
     """Verify a record and return its payload without copying. Raises CorruptRecordError."""
-    payload = unchecked_payload(key, record)
-    stored_checksum = _FIELDS.unpack_from(record)[4]
-    if stored_checksum != xxhash.xxh3_64_intdigest(payload):
+    if len(record) < HEADER_BYTES:
+        raise CorruptRecordError(f"expected a header of {HEADER_BYTES} bytes, got {len(record)}")
+    fields = bytes(record[: _FIELDS.size])
+    (fields_checksum,) = _CHECKSUM.unpack_from(record, _FIELDS.size)
+    magic, schema, _, length, payload_checksum, stored_key = _FIELDS.unpack(fields)
+    if (magic, schema) != (_MAGIC, SCHEMA) or fields_checksum != xxhash.xxh3_64_intdigest(fields):
+        raise CorruptRecordError("invalid record header")
+    if stored_key != key:
+        raise CorruptRecordError(f"expected the record of {key.hex()[:16]}, got that of {stored_key.hex()[:16]}")
+    payload = memoryview(record)[HEADER_BYTES:]
+    if len(payload) != length:
+        raise CorruptRecordError(f"expected a payload of {length} bytes, got {len(payload)}")
+    if payload_checksum != xxhash.xxh3_64_intdigest(payload):
         raise CorruptRecordError("payload checksum mismatch")
     return payload

@@ -13,10 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, starmap
 
-from paceline.prefix_cache.blocks import Buffer, Record, record_nbytes
-from paceline.prefix_cache.pool import PAGE_BYTES
+from paceline.prefix_cache.record import PAGE_BYTES, Record
 from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.prefix_cache.store import Index, RecordLocation
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -24,7 +23,7 @@ from paceline.types.workers import CacheTier
 
 log = logging.getLogger(__name__)
 
-NUM_READ_THREADS = 4  # per folder; a fast disk needs several reads in flight
+NUM_READ_THREADS = 16  # per folder, started on demand; a fast disk needs several reads in flight
 MAX_QUEUED_READ_BYTES = 2 << 30  # per folder
 BACKOFF_S = 10.0
 SCAN_INTERVAL_S = 10.0
@@ -81,47 +80,30 @@ class DiskStore:
         absent = set(missing)
         return [key not in absent for key in keys]
 
-    async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
+    async def fetch(self, records: Sequence[Record]) -> list[bool]:
         self._scan_if_due()
-        found = await self._read({key: self._local_location(key) for key in keys})
-        missing = [key for key in keys if key not in found]
-        if self._index is not None and missing:
+        locations = {record.key: self._local_location(record.key) for record in records}
+        hints: dict[bytes, RecordLocation | None] = {}
+        if self._index is not None and (missing := [key for key, location in locations.items() if location is None]):
             hints = dict(zip(missing, await self._index.find(missing), strict=True))
-            found |= await self._read(hints)
-            if stale := [key for key, hint in hints.items() if self._readable_disk(hint) and key not in found]:
-                await self._index.retract(stale)
-        records = [found.get(key) for key in keys]
-        self.counts.misses += records.count(None)
-        self.counts.hits += len(records) - records.count(None)
-        return records
+        locations |= hints
+        reads: dict[_Disk, list[tuple[Record, RecordLocation]]] = {}
+        for record in records:
+            if (location := locations[record.key]) and (disk := self._readable_disk(location)):
+                reads.setdefault(disk, []).append((record, location))
+        found: set[bytes] = set().union(*await asyncio.gather(*starmap(self._read, reads.items())))
+        stale = [key for key, hint in hints.items() if self._readable_disk(hint) and key not in found]
+        if self._index is not None and stale:
+            await self._index.retract(stale)
+        self.counts.hits += len(found)
+        self.counts.misses += len(records) - len(found)
+        return [record.key in found for record in records]
 
-    async def put(self, key: bytes, record: Record, parent: bytes | None) -> bool:
-        """``parent`` is unused: parents are written before their children, and folders preserve that order.
-
-        After a timeout the caller may reuse buffers that are still being written. Readers detect that as corruption.
-        """
+    async def put(self, records: Sequence[Record]) -> list[bool]:
         self._scan_if_due()
-        if self._local_location(key) is not None:
-            return True
-        num_bytes = record_nbytes(record)
-        disk = min((disk for disk in self._disks if self._available(disk.writer)), key=_Disk.load, default=None)
-        job = disk and disk.submit_update(num_bytes, partial(disk.folder.append, key, record))
-        if not disk or not job:
-            self.counts.rejected += 1
-            return False
-        await self._wait([job])
-        result = self._result(disk.writer, job)
-        if result is None:
-            return False
-        stored, updates = result
-        if stored:
-            disk.written_bytes += num_bytes
-            self.counts.stored += 1
-        else:
-            self.counts.rejected += 1
-            self._warn("cache: the budget of %s is too small for records of %d bytes", disk.folder.path, num_bytes)
-        await self._publish(updates)
-        return stored
+        new = [record for record in records if self._local_location(record.key) is None]
+        rejected = {record.key for record in new} - await self._append(new) if new else set()
+        return [record.key not in rejected for record in records]
 
     async def delete(self, keys: Sequence[bytes]) -> None:
         locations = {key: self._local_location(key) for key in keys}
@@ -168,23 +150,54 @@ class DiskStore:
         available = (disk for disk in self._disks if self._available(disk.readers))
         return next((disk for disk in available if location is not None and disk.folder.id == location.folder), None)
 
-    async def _read(self, locations: Mapping[bytes, RecordLocation | None]) -> dict[bytes, Buffer]:
-        jobs: dict[bytes, tuple[_Disk, RecordLocation, asyncio.Future[Buffer | None]]] = {}
-        for key, location in locations.items():
-            disk = self._readable_disk(location)
-            if disk is not None and location is not None:
-                job = disk.readers.submit(location.length, partial(disk.folder.read, key, location))
-                if job is not None:
-                    jobs[key] = disk, location, job
-        await self._wait([job for _, _, job in jobs.values()])
-        found: dict[bytes, Buffer] = {}
-        for key, (disk, location, job) in jobs.items():
-            record = self._result(disk.readers, job)
-            if record is not None:
-                found[key] = record
-            elif not job.cancelled():  # the record is gone, or that part of the disk is unreadable
-                self._submit_drop(key, location)
+    async def _read(self, disk: _Disk, reads: Sequence[tuple[Record, RecordLocation]]) -> set[bytes]:
+        """Return the keys of the records that were found."""
+        found: set[bytes] = set()
+        lost: list[tuple[bytes, RecordLocation]] = []
+
+        def read_all() -> None:
+            for record, location in reads:
+                lost.append((record.key, location))  # it stays there if that part of the disk is unreadable
+                if disk.folder.read_into(record, location):
+                    found.add(lost.pop()[0])
+
+        job = disk.readers.submit(sum(location.length for _, location in reads), read_all)
+        if job is None:
+            return set()
+        await self._wait([job])
+        self._result(disk.readers, job)
+        if job.cancelled():
+            return set()
+        for key, location in lost:
+            self._submit_drop(key, location)
         return found
+
+    async def _append(self, records: Sequence[Record]) -> set[bytes]:
+        """Write records to one folder, and return the keys of those that it took."""
+        stored: set[bytes] = set()
+        num_bytes = sum(len(record.data) for record in records)
+        disk = min((disk for disk in self._disks if self._available(disk.writer)), key=_Disk.load, default=None)
+
+        def append_all(folder: SegmentFolder) -> bool:
+            stored.update(record.key for record in records if folder.append(record))
+            return len(stored) == len(records)
+
+        job = disk and disk.submit_update(num_bytes, partial(append_all, disk.folder))
+        if not disk or not job:
+            self.counts.rejected += len(records)
+            return set()
+        await self._wait([job])
+        if (result := self._result(disk.writer, job)) is None:
+            return set()
+        took_all, updates = result
+        disk.written_bytes += num_bytes
+        self.counts.stored += len(stored)
+        self.counts.rejected += len(records) - len(stored)
+        if not took_all:
+            largest = max(len(record.data) for record in records)
+            self._warn("cache: the budget of %s is too small for records of %d bytes", disk.folder.path, largest)
+        await self._publish(updates)
+        return stored
 
     def _submit_drop(self, key: bytes, location: RecordLocation) -> asyncio.Future[None] | None:
         disk = next(disk for disk in self._disks if disk.folder.id == location.folder)

@@ -48,6 +48,11 @@ class EvictionPolicy:
         """The total size of all blocks in bytes."""
         return self._protected.size + self._probation.size
 
+    @property
+    def next_victim(self) -> bytes:
+        """The key of the block that would be evicted next. There must be one."""
+        return (self._probation if self._probation.size else self._protected).last.key
+
     def use(self, keys: Iterable[bytes]) -> None:
         """Mark blocks and their ancestors as used. Unknown keys are ignored."""
         self._use_count += 1

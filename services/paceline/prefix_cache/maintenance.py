@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.prefix_cache.blocks import CorruptRecordError, unseal
+from paceline.prefix_cache.blocks import CorruptRecordError
 from paceline.prefix_cache.segment_file import Frame
 from paceline.prefix_cache.segment_folder import METADATA_FILE, MIN_SEGMENTS, SegmentFolder
 from paceline.prefix_cache.store import RecordLocation
@@ -62,7 +62,7 @@ def verify(path: Path, progress: ProgressCallback = _no_progress) -> Iterator[tu
             if record is None:
                 continue  # evicted since the scan
             try:
-                unseal(frame.key, record)
+                record.verify()
             except CorruptRecordError:
                 folder.drop(frame.key, location)
                 yield location, frame, False

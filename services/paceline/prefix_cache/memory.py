@@ -1,11 +1,12 @@
-"""The host memory cache tier, directly below the engine."""
+"""The host memory cache tier, directly below the engine. Every record that moves between tiers lives in its arena."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paceline.prefix_cache.blocks import Buffer, Record, record_nbytes
+from paceline.prefix_cache.arena import Arena
 from paceline.prefix_cache.eviction import EvictionPolicy
+from paceline.prefix_cache.record import Link, Record
 
 
 @dataclass(slots=True)
@@ -28,42 +29,38 @@ class Owner:
 
 
 class _Entry(NamedTuple):
-    record: Buffer
-    parent: bytes | None
+    record: Record
     owner: Owner
 
 
-EvictionCallback = Callable[[bytes, Buffer, bytes | None], None]
-"""Called with the key, record and parent key of an evicted block."""
-
-
-def _ignore_eviction(key: bytes, record: Buffer, parent: bytes | None) -> None:
+def _ignore_eviction(record: Record) -> None:
     """Do nothing."""
 
 
 class MemoryTier:
-    """A synchronous, single-threaded counterpart of ``Store``.
-
-    A record in several buffers is copied once. A single buffer is adopted and must not change afterwards. Fetched
-    records stay valid after eviction.
+    """Single-threaded. A record may be added before it is filled, and is found only afterwards.
 
     Attributes:
-        evicted: called before a record is evicted.
+        evicted: called before a filled record is evicted.
     """
 
-    def __init__(self, budget: int, *, quota: Callable[[str], int | None] = lambda _: None) -> None:
+    def __init__(
+        self, budget: int, arena: Arena | None = None, *, quota: Callable[[str], int | None] = lambda _: None
+    ) -> None:
         """Hold up to ``budget`` bytes of records.
 
         Args:
+            arena: must be larger than the budget. By default it is private.
             quota: returns an owner's limit in bytes, or None. Called once, at the owner's first record. An owner at its
                 quota evicts its own records.
         """
         self.counts = MemoryCounts()
         self.owners: dict[str, Owner] = {}
-        self.evicted: EvictionCallback = _ignore_eviction
+        self.evicted: Callable[[Record], None] = _ignore_eviction
+        self._arena = arena or Arena.private(budget)
         self._policy = EvictionPolicy(budget)
         self._quota = quota
-        self._records: dict[bytes, _Entry] = {}
+        self._entries: dict[bytes, _Entry] = {}
 
     @property
     def budget(self) -> int:
@@ -71,60 +68,58 @@ class MemoryTier:
 
     @property
     def size(self) -> int:
-        """The total size of all records in bytes."""
+        """The memory that all records take, in bytes."""
         return self._policy.size
 
     def __contains__(self, key: bytes) -> bool:
-        return key in self._records
+        """Whether a record has been added, even if it is still being filled."""
+        return key in self._entries
 
     def keys(self) -> Iterable[bytes]:
         """Return all keys in insertion order."""
-        return self._records.keys()
+        return self._entries.keys()
 
-    def match_prefix(self, keys: Sequence[bytes]) -> int:
-        """Return how many leading keys are present, without marking them as used."""
-        return next((count for count, key in enumerate(keys) if key not in self._records), len(keys))
+    def get(self, key: bytes) -> Record | None:
+        """Return a filled record, without marking it as used."""
+        entry = self._entries.get(key)
+        return entry.record if entry is not None and entry.record.is_filled else None
 
-    def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
-        """Return the records in key order, with None for a miss."""
-        entries = self.use(keys)
-        misses = entries.count(None)
-        self.counts.hits += len(entries) - misses
-        self.counts.misses += misses
-        return entries
-
-    def use(self, keys: Sequence[bytes]) -> list[Buffer | None]:
-        """Like ``fetch``, but count neither hits nor misses: the caller already has the contents."""
-        entries = [self._records.get(key) for key in keys]
-        for policy in {policy for entry in entries if entry is not None for policy in entry.owner.policies}:
+    def use(self, keys: Sequence[bytes]) -> None:
+        """Mark one owner's records as used. Unknown keys are ignored."""
+        entry = next(filter(None, map(self._entries.get, keys)), None)
+        for policy in entry.owner.policies if entry else ():
             policy.use(keys)
-        return [None if entry is None else entry.record for entry in entries]
 
-    def put(self, key: bytes, record: Record, parent: bytes | None, *, owner: str = "") -> bool:
-        """Store a record and return whether it is now present. All blocks of a chain must have the same owner.
+    def allocate(self, link: Link) -> Record | None:
+        """Return an empty record that is not in the tier, or None while transfers hold all of the arena.
+
+        It evicts only if they hold more than the arena has to spare, or if the free memory is fragmented.
+        """
+        while (record := self._arena.allocate(link.key, link.payload_bytes)) is None and self._entries:
+            self._evict([self._policy.next_victim])
+        return record
+
+    def put(self, link: Link, record: Record, owner: str = "") -> bool:
+        """Add a record and return whether its key is now present. All records of a chain must have the same owner.
 
         Insertion counts as a use, as does reinsertion after eviction. So call this when a block is computed, not when
         another tier evicts it.
         """
-        if key in self._records:
+        key, size = link.key, len(record.pages)
+        if key in self._entries:
             return True
         if owner not in self.owners:
             quota = self._quota(owner)
             self.owners[owner] = Owner((self._policy,) if quota is None else (EvictionPolicy(quota), self._policy))
-        account, size = self.owners[owner], record_nbytes(record)
+        account = self.owners[owner]
         for policy in account.policies:
-            removed = policy.admit(key, size, parent)
-            evicted = [other for other in removed if other != key]
-            for other in evicted:
-                self.evicted(other, self._records[other].record, self._records[other].parent)
-            self._remove(evicted)
-            self.counts.evicted += len(evicted)
+            self._evict([other for other in policy.admit(key, size, link.parent) if other != key])
             if key not in policy:
                 for owner_policy in account.policies:
                     owner_policy.remove(key)
                 self.counts.refused += 1
                 return False
-        self._records[key] = _Entry(record[0] if len(record) == 1 else b"".join(record), parent, account)
+        self._entries[key] = _Entry(record, account)
         account.bytes += size
         self.counts.kept += 1
         return True
@@ -134,9 +129,20 @@ class MemoryTier:
         for key in keys:
             self._remove(self._policy.remove(key))
 
+    def discard(self, records: Iterable[Record]) -> None:
+        """Like ``delete``, unless another record has taken a key since."""
+        entries = ((record, self._entries.get(record.key)) for record in records)
+        self.delete(record.key for record, entry in entries if entry is not None and entry.record is record)
+
+    def _evict(self, keys: Sequence[bytes]) -> None:
+        for record in filter(None, map(self.get, keys)):
+            self.evicted(record)
+        self._remove(keys)
+        self.counts.evicted += len(keys)
+
     def _remove(self, keys: Iterable[bytes]) -> None:
         for key in keys:
-            record, _, owner = self._records.pop(key)
-            owner.bytes -= len(record)
+            record, owner = self._entries.pop(key)
+            owner.bytes -= len(record.pages)
             for policy in owner.policies:
                 policy.remove(key)

@@ -3,10 +3,9 @@
 Each record is self-describing and has its own key, so Redis may evict any of them independently.
 """
 
-import asyncio
 from collections.abc import Sequence
 
-from paceline.prefix_cache.blocks import Buffer, Record
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.store import RecordLocation
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.keyspace import LOCATION_PREFIX, RECORD_PREFIX, Keyspace
@@ -26,11 +25,11 @@ class RedisBlockStore:
     async def contains(self, keys: Sequence[bytes]) -> list[bool]:
         return await self._records.contains(keys)
 
-    async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
-        return list(await asyncio.gather(*map(self._records.read_bulk, keys)))
+    async def fetch(self, records: Sequence[Record]) -> list[bool]:
+        return await self._records.read_bulk([(record.key, record.data) for record in records])
 
-    async def put(self, key: bytes, record: Record, parent: bytes | None) -> bool:
-        return await self._records.write_bulk(key, record)
+    async def put(self, records: Sequence[Record]) -> list[bool]:
+        return await self._records.write_bulk([(record.key, record.data) for record in records])
 
     async def delete(self, keys: Sequence[bytes]) -> None:
         await self._records.delete(keys)

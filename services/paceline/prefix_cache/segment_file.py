@@ -16,7 +16,7 @@ from typing import ClassVar
 
 import xxhash
 
-from paceline.prefix_cache.pool import PAGE_BYTES
+from paceline.prefix_cache.record import FRAME_BYTES, PAGE_BYTES, align_to_page
 
 READAHEAD_FRAMES = 32
 
@@ -31,7 +31,7 @@ class Frame:
     used: bool = False
     dropped: bool = False
 
-    BYTES: ClassVar = 64
+    BYTES: ClassVar = FRAME_BYTES
     USED_OFFSET: ClassVar = 56
     DROPPED_OFFSET: ClassVar = 57
     _FIELDS: ClassVar = struct.Struct("<32sQd")
@@ -76,10 +76,6 @@ def read_frames(fd: int, folder_id: int, start: int = 0) -> Iterator[tuple[int, 
             if hasattr(os, "posix_fadvise"):
                 os.posix_fadvise(fd, prefetched, PAGE_BYTES, os.POSIX_FADV_WILLNEED)
         offset += stride
-
-
-def align_to_page(offset: int) -> int:
-    return -(-offset // PAGE_BYTES) * PAGE_BYTES
 
 
 @contextmanager

@@ -27,12 +27,11 @@ from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 
-from paceline.prefix_cache.blocks import KEY_BYTES, Buffer, Record, record_nbytes
+from paceline.prefix_cache.blocks import HEADER_BYTES, KEY_BYTES
 from paceline.prefix_cache.location_table import LocationTable
-from paceline.prefix_cache.pool import PAGE_BYTES, BufferPool
+from paceline.prefix_cache.record import PAGE_BYTES, Record, align_to_page
 from paceline.prefix_cache.segment_file import (
     Frame,
-    align_to_page,
     direct_io_flag,
     drop_cached_pages,
     open_fd,
@@ -51,7 +50,6 @@ SEGMENTS_PER_FOLDER = 32  # a full folder has at least this many, which allows t
 MIN_SEGMENTS = 4
 MAX_RECORDS_PER_SCAN = 1000  # bounds how long a scan delays writes
 MAX_REMOVED_SEGMENTS = 2  # full segments' worth per step, since terabytes can expire or exceed a new budget at once
-MAX_IDLE_BUFFER_BYTES = 64 << 20
 LOCK_TIMEOUT_S = 2.0
 QUOTA_RETRY_S = 600.0  # the disk's free space does not show a quota, so only another write can tell
 _LOCK_POLL_S = 0.005
@@ -76,7 +74,7 @@ class _ActiveSegment:
 
 
 class SegmentFolder:
-    """One process's view of a folder. Other threads may use only ``locations.find``, ``read`` and ``shortage``.
+    """One process's view of a folder. Other threads may use only ``locations.find``, reads and ``shortage``.
 
     Failures raise OSError with a user-facing message, and the next call reopens the folder.
 
@@ -109,36 +107,39 @@ class SegmentFolder:
         self._index_updates: dict[bytes, RecordLocation | None] = {}
         self._pending_used: set[RecordLocation] = set()  # flagged later, so that reads do not wait for a write
         self._direct_flag = 0
-        self._pool = BufferPool(MAX_IDLE_BUFFER_BYTES)
 
-    def append(self, key: bytes, record: Record) -> bool:
-        """Store a record unless its key is present. Return False if it is larger than a segment."""
+    def append(self, record: Record) -> bool:
+        """Store a sealed record unless its key is present. Return False if it is larger than a segment."""
         with self._ensure_open():
-            length = record_nbytes(record)
-            if self.locations.find(key) is not None:
+            length = len(record.data)
+            if self.locations.find(record.key) is not None:
                 return True
             if Frame.BYTES + length > self.segment_bytes:
                 return False
             needs_segment = not self._fits(length)
             if needs_segment:
                 self._start_segment()
-            self._write(Frame(key, length, self._clock()), record)
+            self._write(record, self._clock())
             if needs_segment:
                 self._evict_for_next_segment()
             return True
 
-    def read(self, key: bytes, location: RecordLocation) -> Buffer | None:
-        """Return the record at ``location``, or None if it is no longer there."""
-        end = Frame.BYTES + location.length
-        pages = self._pool.take(align_to_page(end))
+    def read_into(self, record: Record, location: RecordLocation) -> bool:
+        """Fill a record from ``location``. Return False if that no longer holds one of its key and length."""
+        length = len(record.data)
         with suppress(FileNotFoundError), open_fd(self._path(location.segment), self._direct_flag) as fd:
-            num_read = os.preadv(fd, [pages], location.offset - Frame.BYTES)
-            frame = Frame.unpack(bytes(pages[: Frame.BYTES]), self.id)
-            if frame and num_read >= end and (frame.key, frame.length) == (key, location.length) and self._live(frame):
+            is_whole = os.preadv(fd, [record.pages], location.offset - Frame.BYTES) >= Frame.BYTES + length
+            frame = Frame.unpack(bytes(record.pages[: Frame.BYTES]), self.id)
+            if frame and is_whole and (frame.key, frame.length) == (record.key, length) and self._live(frame):
                 if not frame.used:
                     self._pending_used.add(location)
-                return pages[Frame.BYTES : end]
-        return None
+                return True
+        return False
+
+    def read(self, key: bytes, location: RecordLocation) -> Record | None:
+        """Like ``read_into``, for a record whose length only the folder knows."""
+        record = Record(key, location.length - HEADER_BYTES)
+        return record if self.read_into(record, location) else None
 
     def drop(self, key: bytes, location: RecordLocation) -> None:
         """Remove a record permanently, if it is still at ``location``."""
@@ -300,14 +301,11 @@ class SegmentFolder:
     def _fits(self, length: int) -> bool:
         return self._active is not None and self._active.end + Frame.BYTES + length <= self.segment_bytes
 
-    def _write(self, frame: Frame, record: Record) -> None:
+    def _write(self, record: Record, created_at: float) -> None:
         assert self._active is not None
-        end = align_to_page(Frame.BYTES + frame.length)
-        pages = self._pool.take(end)
-        offset = 0
-        for part in (frame.pack(self.id), *record, bytes(end - Frame.BYTES - frame.length)):
-            pages[offset : offset + len(part)] = memoryview(part).cast("B")
-            offset += len(part)
+        frame = Frame(record.key, len(record.data), created_at)
+        pages, end = record.pages, len(record.pages)
+        pages[: Frame.BYTES] = frame.pack(self.id)
         offset = 0
         while offset < end:
             offset += os.pwrite(self._active.fd, pages[offset:end], self._active.end + offset)
@@ -378,7 +376,7 @@ class SegmentFolder:
             record = self.read(frame.key, self._location(number, offset, frame))
             if record is not None and self._segment_number(frame.key) in (number, None):  # no newer copy exists
                 remaining_bytes -= frame.length
-                self._write(Frame(frame.key, frame.length, frame.created_at), (record,))
+                self._write(record, frame.created_at)
 
     def _remove_segment(self, number: int) -> None:
         self._path(number).unlink(missing_ok=True)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
-from paceline.prefix_cache.blocks import Buffer, Record
+from paceline.prefix_cache.record import Record
 from paceline.types.workers import CacheTier
 
 
@@ -13,23 +13,19 @@ class Store(Protocol):
     """A cache tier behind a network or a disk.
 
     Methods never raise or wait indefinitely. A failure or timeout becomes a miss or a rejected write, which the store
-    counts and logs. Fetched records may be corrupt: verify them with ``blocks.unseal``.
+    counts and logs. After a timeout, a thread may still use a record's memory, so a record is filled at most once.
     """
 
     async def contains(self, keys: Sequence[bytes]) -> list[bool]:
         """Return whether each key appears to be present. It may be evicted before it is fetched."""
         ...
 
-    async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
-        """Return the records in key order, with None for a miss."""
+    async def fetch(self, records: Sequence[Record]) -> list[bool]:
+        """Fill empty records, one after the other, and return which were found. The caller must verify those."""
         ...
 
-    async def put(self, key: bytes, record: Record, parent: bytes | None) -> bool:
-        """Store a record and return whether it was accepted.
-
-        ``parent`` is the key of the preceding block, without which this one is useless. The record's buffers may be
-        reused once this returns.
-        """
+    async def put(self, records: Sequence[Record]) -> list[bool]:
+        """Store sealed records in their order, and return which were accepted."""
         ...
 
     async def delete(self, keys: Sequence[bytes]) -> None:

@@ -1,8 +1,7 @@
 """Zero-copy GET and SET of KV blocks, over a connection that redis-py has opened and authenticated.
 
-This is the only part of the Redis protocol that we implement. It reads 4 MiB values at 1.45 GB/s, against 0.19 GB/s for
-redis-py (``python -m bench cache``): one system call moves a whole value and enforces the deadline, so Python copies
-nothing and acquires the GIL only once.
+This is the only part of the Redis protocol that we implement, because redis-py is several times slower
+(``python -m bench cache``). One system call moves a whole value into the caller's memory and enforces the deadline.
 
 After any exception a connection may still deliver part of an old reply, so it must be closed and never reused.
 """
@@ -12,19 +11,26 @@ import struct
 import time
 from collections.abc import Sequence
 from itertools import groupby
+from typing import NamedTuple
 
 from redis.connection import AbstractConnection
 from redis.exceptions import ResponseError
 
 Buffer = bytes | memoryview
-BulkReply = Buffer | ResponseError | None
+BulkReply = bool | ResponseError  # whether a value was found, or stored
 
-MAX_VALUE_BYTES = 64 << 20
+MAX_VALUE_BYTES = 64 << 20  # unless a larger one is expected
 _MAX_LINE_BYTES = 64 << 10
 _HEADER_BYTES = len(b"$1048576\r\n")  # of a value of 1 to 10 million bytes; other sizes may cost a copy
 _MAX_PARTS = 512  # sendmsg accepts 1,024 buffers
 _SMALL_BYTES = 4 << 10  # smaller buffers are joined before encryption
 _CRLF = b"\r\n"
+
+
+class BulkRequest(NamedTuple):
+    key: bytes  # selects the shard
+    command: Sequence[Buffer]  # encoded
+    into: memoryview = memoryview(bytearray())  # receives a GET's value, or zeros if that has another length
 
 
 def encode_command(*args: bytes, value: Sequence[Buffer] = ()) -> list[Buffer]:
@@ -44,21 +50,24 @@ class BulkConnection:
         self._socket.settimeout(None)
         self._deadline = 0.0
 
-    def execute(self, command: Sequence[Buffer], deadline: float) -> BulkReply:
-        """Send an encoded command and return its reply. Raises OSError on failure or at the monotonic deadline."""
+    def execute(self, requests: Sequence[BulkRequest], deadline: float) -> list[BulkReply]:
+        """Execute requests in turn. Raises OSError on failure or at the monotonic deadline."""
         self._deadline = deadline
+        replies = []
         try:
-            self._send(command)
-            return self._read_reply()
+            for request in requests:
+                self._send(request.command)
+                replies.append(self._read_reply(request.into))
         except BlockingIOError:
             raise TimeoutError("timed out") from None
         except ValueError as error:
             raise OSError(f"invalid Redis reply: {error}") from error
+        return replies
 
     def close(self) -> None:
         self._connection.disconnect()
 
-    def _read_reply(self) -> BulkReply:
+    def _read_reply(self, into: memoryview) -> BulkReply:
         received = self._recv_some(_HEADER_BYTES)
         while _CRLF not in received:
             if len(received) > _MAX_LINE_BYTES:
@@ -66,28 +75,29 @@ class BulkConnection:
             received += self._recv_some(_MAX_LINE_BYTES)
         line, _, rest = received.partition(_CRLF)
         if line.startswith(b"$") and line != b"$-1":
-            return self._read_value(int(line[1:]), rest)
+            self._read_value(int(line[1:]), rest, into)
+            return True
         if rest or not line.startswith((b"$", b"+", b"-")):
             raise ValueError(repr(received[:32]))
         if line.startswith(b"-"):
             text = line[1:].decode(errors="replace")
             return ResponseError(text, status_code=text.partition(" ")[0])
-        return None if line == b"$-1" else line[1:]
+        return line == b"+OK"
 
-    def _read_value(self, size: int, received: bytes) -> Buffer:
+    def _read_value(self, size: int, received: bytes, into: memoryview) -> None:
         """Read a value of ``size`` bytes and its terminator, whose start may already be in ``received``."""
-        if not 0 <= size <= MAX_VALUE_BYTES:
+        if not 0 <= size <= max(MAX_VALUE_BYTES, len(into)):
             raise ValueError(f"length {size} is out of range")
-        value: Buffer = received[:size]
-        if len(value) < size:
-            rest = self._recv_exactly(size - len(value))
-            value = b"".join((value, rest)) if value else rest
-        terminator = received[size:]
-        if len(terminator) < len(_CRLF):
-            terminator += self._recv_exactly(len(_CRLF) - len(terminator))
-        if terminator != _CRLF:
+        if size != len(into):
+            into[:] = bytes(len(into))
+            into = memoryview(bytearray(size))
+        start, terminator = received[:size], received[size:]
+        into[: len(start)] = start
+        rest = bytearray(max(0, len(_CRLF) - len(terminator)))
+        if rest:
+            self._recv_into([into[len(start) :], memoryview(rest)])
+        if terminator + rest != _CRLF:
             raise ValueError("value is longer than its declared length")
-        return value
 
     def _remaining_s(self) -> float:
         remaining_s = self._deadline - time.monotonic()
@@ -117,12 +127,12 @@ class BulkConnection:
             if self._socket.sendmsg(batch) < sum(map(len, batch)):
                 raise TimeoutError("send timed out")
 
-    def _recv_exactly(self, size: int) -> Buffer:
+    def _recv_into(self, buffers: Sequence[memoryview]) -> None:
         self._set_timeout(socket.SO_RCVTIMEO)
-        data = self._socket.recv(size, socket.MSG_WAITALL)
-        if len(data) < size:
-            raise TimeoutError(f"timed out after {len(data)} of {size} bytes")
-        return data
+        size = sum(map(len, buffers))
+        num_received, *_ = self._socket.recvmsg_into(buffers, 0, socket.MSG_WAITALL)
+        if num_received < size:
+            raise TimeoutError(f"timed out after {num_received} of {size} bytes")
 
 
 class TlsBulkConnection(BulkConnection):
@@ -139,13 +149,11 @@ class TlsBulkConnection(BulkConnection):
                     self._set_timeout(socket.SO_SNDTIMEO)
                     rest = rest[self._socket.send(rest) :]
 
-    def _recv_exactly(self, size: int) -> Buffer:
-        data = memoryview(bytearray(size))
-        offset = 0
-        while offset < size:
-            self._set_timeout(socket.SO_RCVTIMEO)
-            received = self._socket.recv_into(data[offset:])
-            if not received:
-                raise ConnectionResetError("closed by the server")
-            offset += received
-        return data
+    def _recv_into(self, buffers: Sequence[memoryview]) -> None:
+        for buffer in buffers:
+            offset = 0
+            while offset < len(buffer):
+                self._set_timeout(socket.SO_RCVTIMEO)
+                if not (num_received := self._socket.recv_into(buffer[offset:])):
+                    raise ConnectionResetError("closed by the server")
+                offset += num_received

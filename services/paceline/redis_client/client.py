@@ -23,7 +23,7 @@ from redis.exceptions import OutOfMemoryError, ResponseError, SlotNotCoveredErro
 
 from paceline.redis_client.address import Address, ServerRejectedError, as_os_error, error_text
 from paceline.redis_client.availability import enrol
-from paceline.redis_client.bulk import Buffer, BulkConnection, BulkReply
+from paceline.redis_client.bulk import BulkConnection, BulkReply, BulkRequest
 from paceline.redis_client.discovery import ServerInfo, discover, require_no_eviction
 from paceline.redis_client.locator import Location, PrimaryLocator
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -38,7 +38,7 @@ IDLE_PING_INTERVAL_S = 5.0  # without pings, an outage would show only with the 
 REFUSAL_SHOWN_S = 5.0  # how long an error reply stays in the status
 OUTAGE_LOG_INTERVAL_S = 10.0  # bounds the log of a server that keeps coming and going
 MAX_PIPELINES = 8  # concurrent pipelines, and hence redis-py connections, per shard
-BULK_THREADS = {"read": 4, "write": 2}  # separate pools, so that reads never wait for writes
+BULK_THREADS = {"read": 16, "write": 4}  # started on demand; separate, so that reads never wait for writes
 _REDIRECTS = {"MOVED", "ASK"}
 _FAILOVER_ERRORS = {*_REDIRECTS, "CLUSTERDOWN", "READONLY", "MASTERDOWN", "LOADING"}
 
@@ -83,21 +83,23 @@ class Shard:
         self.closed = False
         self._idle: list[BulkConnection] = []  # at most one per thread
 
-    def execute_bulk(self, command: Sequence[Buffer], deadline: float) -> list[BulkReply]:
-        """Execute an encoded command in a worker thread. Raises OSError."""
+    def execute_bulk(self, requests: Sequence[BulkRequest], deadline: float) -> list[BulkReply]:
+        """Execute requests in a worker thread. Raises OSError."""
         try:
             connection = self._idle.pop()
         except IndexError:
-            return self._execute_on(self.address.connect_bulk(deadline), command, deadline)
+            return self._execute_on(self.address.connect_bulk(deadline), requests, deadline)
         try:
-            return self._execute_on(connection, command, deadline)
+            return self._execute_on(connection, requests, deadline)
         except ConnectionError:  # closed while idle, as after a restart, so the others are stale too
             self._close_idle()
-            return self._execute_on(self.address.connect_bulk(deadline), command, deadline)
+            return self._execute_on(self.address.connect_bulk(deadline), requests, deadline)
 
-    def _execute_on(self, connection: BulkConnection, command: Sequence[Buffer], deadline: float) -> list[BulkReply]:
+    def _execute_on(
+        self, connection: BulkConnection, requests: Sequence[BulkRequest], deadline: float
+    ) -> list[BulkReply]:
         try:
-            reply = connection.execute(command, deadline)
+            replies = connection.execute(requests, deadline)
         except BaseException:
             connection.close()
             raise
@@ -105,7 +107,7 @@ class Shard:
         self._idle.append(connection)
         if self.closed:
             self._close_idle()
-        return [reply]
+        return replies
 
     def close(self) -> None:
         self.closed = True
@@ -242,19 +244,25 @@ class RedisClient:
         replies = iter(await self.execute([command for sequence in sequences for command in sequence]))
         return [list(islice(replies, len(sequence))) for sequence in sequences]
 
-    async def execute_bulk(
-        self, direction: Literal["read", "write"], key: bytes, command: Sequence[Buffer]
-    ) -> Buffer | None:
-        """Return the reply to an encoded GET or SET of ``key``, or None on failure."""
+    async def execute_bulk(self, direction: Literal["read", "write"], requests: Sequence[BulkRequest]) -> list[bool]:
+        """Return whether each GET found its value, or each SET stored it. One thread executes each shard's."""
 
-        async def send(shard: Shard, deadline: float) -> list[Any]:
-            # A late thread stops by itself. It may still send buffers that have since been reused; the record's
-            # checksum detects that.
+        async def send(own: Sequence[BulkRequest], shard: Shard, deadline: float) -> list[Any]:
+            # A late thread stops by itself, and keeps its buffers until then.
             loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(self._threads[direction], shard.execute_bulk, command, deadline)
+            return await loop.run_in_executor(self._threads[direction], shard.execute_bulk, own, deadline)
 
-        replies: list[Buffer | ResponseError | None] = await self._round_trip(self._shard_for(key), send)
-        return next((reply for reply in replies if not isinstance(reply, ResponseError)), None)
+        by_shard: dict[Shard | None, list[BulkRequest]] = {}
+        for request in requests:
+            by_shard.setdefault(self._shard_for(request.key), []).append(request)
+        trips = (self._round_trip(shard, partial(send, own)) for shard, own in by_shard.items())
+        succeeded = {
+            request.key
+            for own, replies in zip(by_shard.values(), await asyncio.gather(*trips), strict=True)
+            for request, reply in zip(own, replies, strict=False)
+            if reply is True
+        }
+        return [request.key in succeeded for request in requests]
 
     async def close(self) -> None:
         """Wait for running commands and checks, which have deadlines, and close the connections."""

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from paceline.redis_client.bulk import Buffer, encode_command
+from paceline.redis_client.bulk import Buffer, BulkRequest, encode_command
 from paceline.redis_client.client import RedisClient
 
 RECORD_PREFIX = b"plr:"  # KV cache records
@@ -62,14 +62,19 @@ class Keyspace:
     async def delete(self, keys: Sequence[bytes]) -> None:
         await self._execute_per_key("UNLINK", keys)
 
-    async def read_bulk(self, key: bytes) -> Buffer | None:
-        name = self._redis_key(key)
-        return await self._client.execute_bulk("read", name, encode_command(b"GET", name))
+    async def read_bulk(self, buffers: Sequence[tuple[bytes, memoryview]]) -> list[bool]:
+        """Read each key's value into its buffer, and return whether it exists. See ``BulkRequest``."""
+        named = [(self._redis_key(key), into) for key, into in buffers]
+        requests = [BulkRequest(name, encode_command(b"GET", name), into) for name, into in named]
+        return await self._client.execute_bulk("read", requests)
 
-    async def write_bulk(self, key: bytes, parts: Sequence[Buffer]) -> bool:
-        name = self._redis_key(key)
-        command = encode_command(self._set_command.encode(), name, *self._ttl_args, value=parts)
-        return await self._client.execute_bulk("write", name, command) == b"OK"
+    async def write_bulk(self, values: Sequence[tuple[bytes, Buffer]]) -> list[bool]:
+        named = [(self._redis_key(key), value) for key, value in values]
+        requests = [
+            BulkRequest(name, encode_command(self._set_command.encode(), name, *self._ttl_args, value=[value]))
+            for name, value in named
+        ]
+        return await self._client.execute_bulk("write", requests)
 
     async def _execute_per_key(self, command: str, keys: Sequence[bytes]) -> list[Any]:
         return await self._client.execute([(command, self._redis_key(key)) for key in keys])

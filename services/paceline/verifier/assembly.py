@@ -7,15 +7,17 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from paceline.config.verifier import CacheConfig, VerifierConfig
+from paceline.config.verifier import DEFAULT_CACHE_BYTES, CacheConfig, VerifierConfig
 from paceline.drafters.hidden.untrained import write_initial_projector
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.grammar import Grammars, make_grammars
 from paceline.engine.interface import EngineInfo
+from paceline.engine.kv_cache.block_cache import CacheDescription
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader import resolver
 from paceline.engine.loader.identity import is_same_model
 from paceline.engine.loader.tokenizer import end_token_ids, served_files
+from paceline.prefix_cache.arena import Arena
 from paceline.prefix_cache.disk_store import DiskStore
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
@@ -23,7 +25,6 @@ from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.prefix_cache.store import Store
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.redis_client.client import RedisClient
-from paceline.runtime.machine.heap import reuse_large_buffers
 from paceline.runtime.programs.command import Progress
 from paceline.runtime.programs.process import NOTE, WARNING
 from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
@@ -169,9 +170,12 @@ def build_verifier(
     )
 
 
-def build_cache_tiers(config: CacheConfig) -> TieredCache | None:
-    """Build the prefix cache tiers outside the engine, or return None if they are disabled."""
-    if not config.memory_bytes:
+def build_cache_tiers(config: CacheConfig, shared: CacheDescription | None = None) -> TieredCache | None:
+    """Build the prefix cache tiers outside the engine, or return None if they are disabled.
+
+    ``shared`` describes the arena of an engine in another process.
+    """
+    if config.memory_bytes == 0:
         return None
     stores: dict[str, Store] = {}
     index = None
@@ -185,7 +189,11 @@ def build_cache_tiers(config: CacheConfig) -> TieredCache | None:
             SegmentFolder(path, budget_bytes=config.folder_bytes, ttl_s=config.ttl_s or math.inf) for path in paths
         ]
         stores["folder"] = DiskStore(folders, index=index)
-    memory = MemoryTier(config.memory_bytes, quota=lambda tenant: config.tenant_bytes)
+    budget, arena = config.memory_bytes or DEFAULT_CACHE_BYTES, None
+    if shared is not None and shared.arena_path:
+        budget = min(shared.budget_bytes, config.memory_bytes or shared.budget_bytes)
+        arena = Arena.shared(shared.arena_path, populate=shared.is_resident)
+    memory = MemoryTier(budget, arena, quota=lambda tenant: config.tenant_bytes)
     return TieredCache(memory, stores, write=WritePolicy(config.write), max_tracked_keys=config.tracked_blocks)
 
 
@@ -193,12 +201,11 @@ def build_target_tiers(config: CacheConfig, loaded: LoadedTarget, progress: Prog
     """Build the cache tiers of a loaded engine. If it cannot use them, their status says why."""
     if not isinstance(loaded, LoadedRoundEngine):
         return build_cache_tiers(config)
-    if loaded.engine.block_cache is None:
+    if (shared := loaded.engine.description.blocks) is None:
         return None
-    reuse_large_buffers()
-    tiers = build_cache_tiers(config)
-    if tiers is not None and loaded.engine.block_cache.layout.unsupported:
-        tiers.unusable = loaded.engine.block_cache.layout.unsupported
+    tiers = build_cache_tiers(config, shared)
+    if tiers is not None and shared.unsupported:
+        tiers.unusable = shared.unsupported
         progress(f"serving without cache tiers: {tiers.unusable}")
     return tiers
 

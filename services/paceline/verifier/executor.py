@@ -8,7 +8,7 @@ from paceline.runtime.worker.service import Runner
 from paceline.types.messages import SessionOpen, StepReport, VerifyResult
 from paceline.verifier.feature_sender import FeatureSender
 from paceline.verifier.feeds import FeatureFeeds, FeatureRange
-from paceline.verifier.kv_connector import KvConnectorBase
+from paceline.verifier.tiers.connector import KvConnector
 
 STEP_TIMEOUT_S = 120.0
 
@@ -18,7 +18,7 @@ Deliver = Callable[[Mapping[str, Sequence[VerifyResult]], StepReport], None]  # 
 class Executor(ABC):
     """Used on the event loop. Each kind of engine has a subclass."""
 
-    def __init__(self, feeds: FeatureFeeds, kv_connector: KvConnectorBase | None, connect: Connect) -> None:
+    def __init__(self, feeds: FeatureFeeds, kv_connector: KvConnector | None, connect: Connect) -> None:
         self._feature_sender = FeatureSender(feeds, self._backfill, connect=connect)
         self._kv_connector = kv_connector
 
@@ -29,7 +29,7 @@ class Executor(ABC):
 
     def on_open(self, opening: SessionOpen) -> None:
         if self._kv_connector is not None:
-            self._kv_connector.start_load(opening)
+            self._kv_connector.on_open(opening)
 
     def wake(self) -> None:
         """Send any context features that have become due."""

@@ -97,7 +97,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         self._step_loop: StepLoop | ResultLoop
         if isinstance(verifier, DelegatingVerifier):
             assert isinstance(engine, RemoteEngine), engine
-            executor = DelegatingExecutor(verifier, engine, thread, connect=connect, tiers=tiers, wake=self._wake)
+            executor = DelegatingExecutor(verifier, engine, connect=connect, tiers=tiers, wake=self._wake)
             self._step_loop = ResultLoop(
                 executor, engine, deliver=streams.deliver, observe=observe, clock=clock, timeout_s=step_timeout_s
             )

@@ -17,6 +17,7 @@ the reason FAILED. All methods of this class may be called while a step runs.
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from paceline.engine.interface import EngineInfo
 from paceline.runtime.threads.failure_isolation import as_error
@@ -46,6 +47,15 @@ from paceline.verifier.sessions import (
     VerifierLimits,
     VerifierSession,
 )
+
+
+class SessionEnd(Protocol):
+    def __call__(self, session: VerifierSession, *, failed: bool) -> None:
+        """Learn that a session's output has finished, and again that it was dropped or replaced."""
+
+
+def _ignore_end(session: VerifierSession, *, failed: bool) -> None:
+    """Do nothing."""
 
 
 class StepOutput:
@@ -96,6 +106,7 @@ class Verifier(ABC):
         self.limits = limits
         self.incarnation = incarnation
         self.feeds = FeatureFeeds(info.features, info.feature_dtype)
+        self.on_end: SessionEnd = _ignore_end
         self._table = SessionTable(info, limits, detokenizer)
         self._curve = LearnedCostCurve(cost_curve)
         self._draft_round_trip = DraftRoundTrip()
@@ -120,6 +131,16 @@ class Verifier(ABC):
     def num_waiting_rounds(self) -> int:
         """The number of rounds that wait for a step."""
 
+    @abstractmethod
+    def begin_kv_load(self, session_id: str) -> None:
+        """Keep a new session out of steps until ``end_kv_load``, while its prefix is loaded from a cache tier."""
+
+    @abstractmethod
+    def end_kv_load(self, session_id: str) -> None: ...
+
+    def session(self, session_id: str) -> VerifierSession | None:
+        return self._table.get(session_id)
+
     def tokens(self, session_id: str) -> tuple[int, ...] | None:
         """Return a session's prompt and committed tokens, or None if it is not open."""
         session = self._table.get(session_id)
@@ -139,6 +160,7 @@ class Verifier(ABC):
             self.feeds.set_computed(opening.session_id, 0)
         if replaced is not None:
             self._on_replace(replaced)
+            self.on_end(replaced, failed=False)
         return session is not existing
 
     def release(self, session_id: str, lease_epoch: int) -> bool:
@@ -191,10 +213,6 @@ class Verifier(ABC):
             if failure := self._on_tree(session):
                 failures.append(failure)
         return failures
-
-    def record_cache_load(self, session_id: str, duration_s: float) -> None:
-        if (session := self._table.get(session_id)) is not None:
-            session.record_cache_load(duration_s)
 
     def check_integrity(self) -> None:
         self._table.check_integrity()
@@ -305,6 +323,7 @@ class Verifier(ABC):
             output.parts.append(session.trace_part(pending, num_rows, verdict))
         if session.output.finish is not None:  # a finished request needs no more drafts
             self.feeds.drop(session.session_id)
+            self.on_end(session, failed=False)
         elif self.info.features:
             self.feeds.set_computed(session.session_id, session.num_computed_tokens)
         results = output.by_router[session.router_id]
@@ -336,6 +355,7 @@ class Verifier(ABC):
             self.feeds.drop(session.session_id)
             self._table.remove(session)
             self._on_close(session, failed=failed)
+            self.on_end(session, failed=failed)
         return len(sessions)
 
 

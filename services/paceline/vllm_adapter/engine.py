@@ -129,6 +129,8 @@ class VllmEngine:
         if result.request_ids:
             result.duration_s = self._last_output_s - started_s
             result.tree_lead_s = self._last_output_s - self._in_flight[0].started_s if self._in_flight else 0.0
+            rows = launch.schedule.num_scheduled_tokens
+            result.prefills = [(start, start + rows[name]) for name, start in launch.prefill_starts.items()]
             self._timing.observe_launch(launch.host_s, is_ragged=launch.shape.is_ragged)
             if not launch.prefill_starts:  # a prefill's duration says nothing about the decode steps that follow
                 result.num_decode_rows = launch.schedule.total_num_scheduled_tokens

@@ -3,12 +3,15 @@
 A block is a run of one group's pages, which vLLM itself calls blocks. Its bytes are ordered by rank, page and layer.
 """
 
+import math
 import os
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
-from itertools import accumulate, chain, takewhile
+from itertools import chain, islice, takewhile
 from typing import Any
 
+from vllm.platforms import current_platform
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager, MambaManager, SlidingWindowManager
@@ -16,16 +19,24 @@ from vllm.v1.engine.core import EngineCore
 from vllm.v1.kv_cache_interface import MambaSpec
 from vllm.v1.request import Request
 
-from paceline.engine.kv_cache.block_cache import STAGING_BYTES, Block, BlockLayout, LayerGroup
+from paceline.engine.kv_cache.block_cache import CacheDescription
+from paceline.engine.kv_cache.block_layout import Block, BlockLayout, LayerGroup, Part, piece_sizes
+from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.kv_cache.sizes import block_pages
 from paceline.prefix_cache.blocks import make_layout_digest
-from paceline.runtime.machine.memory_files import create_memory_file
+from paceline.runtime.programs.command import Progress
+from paceline.runtime.programs.process import WARNING
 from paceline.types.images import ImageSpan
+from paceline.vllm_adapter.host_arena import budget_bytes, create_arena
 from paceline.vllm_adapter.images import VllmImages
-from paceline.vllm_adapter.page_copies import COPIED, GroupPages
+from paceline.vllm_adapter.page_copies import FAILED, REPORT, BlockPages, Transfer
 from paceline.vllm_adapter.requests import cache_salt
 
 Pages = list[Any]  # vLLM's ``KVCacheBlock``s
+
+
+class _UnsupportedError(Exception):
+    """The engine runs without cache tiers."""
 
 
 def why_unsupported(core: EngineCore) -> str:
@@ -56,24 +67,39 @@ class VllmBlockCache:
     Args:
         head: Identifies the head whose pages are among the target's. Empty without one.
         restart_requests: Makes vLLM free the running requests, which caches their checkpoints, and add them again.
+        memory_bytes: The setting for the memory tier's size.
     """
 
     def __init__(
-        self, core: EngineCore, head: Sequence[object], restart_requests: Callable[[], None], images: VllmImages | None
+        self,
+        core: EngineCore,
+        head: Sequence[object],
+        restart_requests: Callable[[], None],
+        images: VllmImages | None,
+        *,
+        numerics_class: str,
+        memory_bytes: int | None,
+        progress: Progress,
     ) -> None:
         self.core = core
         self.pool = core.scheduler.kv_cache_manager.block_pool
-        self.layout = BlockLayout(unsupported=why_unsupported(core))
         self._restart_requests = restart_requests
         self._images = images
         all_groups = core.scheduler.kv_cache_config.kv_cache_groups
         self.group_ids = [index for index, group in enumerate(all_groups) if group.prefix_cacheable]  # by our groups
         self.page_tokens = [all_groups[index].block_size for index in self.group_ids]
-        self._call: Future[Any] | None = None  # that started the last copy
-        self._num_copying = 0  # ranks
+        self._transfers: list[Transfer] = []  # to be launched
+        self._call: Future[Any] | None = None  # that launched the last ones
+        self._reports: list[int] = []  # a pipe from each rank
         self._descriptors: list[int] = []
-        if not self.layout.unsupported:
-            self.layout = self._connect([all_groups[index] for index in self.group_ids], head)
+        try:
+            if reason := why_unsupported(core):
+                raise _UnsupportedError(reason)
+            self.layout = self._describe([all_groups[index] for index in self.group_ids], head, numerics_class)
+            self.description = self._connect(memory_bytes, progress)
+        except _UnsupportedError as error:
+            self.close()
+            self.description = CacheDescription(unsupported=str(error))
 
     def close(self) -> None:
         while self._descriptors:
@@ -94,31 +120,35 @@ class VllmBlockCache:
     def checkpoint_requests(self) -> None:
         self._restart_requests()
 
-    def start_copy(self, blocks: Sequence[Block], pages: Sequence[Pages], *, to_device: bool) -> None:
-        groups: dict[int, GroupPages] = {}
-        offsets = accumulate((self.layout.groups[block.group].block_bytes for block in blocks), initial=0)
-        for block, own_pages, offset in zip(blocks, pages, offsets, strict=False):
-            group = groups.setdefault(block.group, GroupPages(self.group_ids[block.group], [], []))
-            group.page_ids.extend(page.block_id for page in own_pages)
-            group.offsets.append(offset)
+    def queue_copy(
+        self, blocks: Sequence[Block], pages: Sequence[Pages], offsets: Sequence[int], *, to_device: bool
+    ) -> None:
+        groups: dict[int, list[BlockPages]] = {}
+        remaining = iter(offsets)
+        for block, own_pages in zip(blocks, pages, strict=True):
+            parts = [(next(remaining), part.num_bytes) for part in self.layout.parts[block.group]]
+            page_ids = [page.block_id for page in own_pages]
+            groups.setdefault(self.group_ids[block.group], []).append(BlockPages(page_ids, parts))
+        self._transfers.append(Transfer(to_device, groups))
+
+    def start_copies(self) -> None:
+        if not self._transfers:
+            return
         if self._call is not None:
             self._call.result()  # it has arrived; unread replies would fill the ranks' queues
-        self._call = self.core.model_executor.collective_rpc(
-            "copy_pages", args=(list(groups.values()),), kwargs={"to_device": to_device}, non_block=True
-        )
-        self._num_copying = self.core.vllm_config.parallel_config.world_size
+        transfers, self._transfers = self._transfers, []
+        self._call = self.core.model_executor.collective_rpc("copy_pages", args=(transfers,), non_block=True)
 
-    def wait_for_copy(self) -> None:
-        reports = [os.read(self._reports, 1) for _ in range(self._num_copying)]
-        self._num_copying = 0
-        if reports.count(COPIED) < len(reports):
-            raise RuntimeError(f"only {reports.count(COPIED)} of {len(reports)} ranks copied their KV pages")
+    def wait_for_copy(self) -> float:
+        reports: list[float] = [REPORT.unpack(os.read(pipe, REPORT.size))[0] for pipe in self._reports]
+        if FAILED in reports:
+            raise RuntimeError(f"{reports.count(FAILED)} of {len(reports)} ranks failed to copy their KV pages")
+        return max(reports)
 
-    def _connect(self, vllm_groups: Sequence[Any], head: Sequence[object]) -> BlockLayout:
-        executor = self.core.model_executor
-        by_rank = executor.collective_rpc("describe_pages", args=(self.group_ids,))
+    def _describe(self, vllm_groups: Sequence[Any], head: Sequence[object], numerics_class: str) -> BlockLayout:
+        by_rank = self.core.model_executor.collective_rpc("describe_pages", args=(self.group_ids,))
         if not all(by_rank):
-            return BlockLayout(unsupported="cache tiers cannot copy this model's KV pages; see the verifier's log")
+            raise _UnsupportedError("cache tiers cannot copy this model's KV pages; see the verifier's log")
         page_bytes = [sum(layout.num_bytes for layout in shares) for shares in zip(*by_rank, strict=True)]
         reaches = list(map(_reach, vllm_groups))
         # Checkpoints lie at the ends of pages, so only a plain model's small pages can be joined.
@@ -131,20 +161,46 @@ class VllmBlockCache:
             specs = (spec for group in vllm_groups for spec in group.kv_cache_specs.values())
             states = [(spec.shapes, spec.dtypes) for spec in specs if isinstance(spec, MambaSpec)]  # pages of raw bytes
             facts += groups, states
-
-        staging = create_memory_file("paceline-kv")
-        os.ftruncate(staging, max(STAGING_BYTES, *(group.block_bytes for group in groups)))
-        self._reports, reporting = os.pipe()
-        self._descriptors += staging, self._reports, reporting
-        paths = tuple(f"/proc/{os.getpid()}/fd/{descriptor}" for descriptor in (staging, reporting))
+        lookahead = self.pool.num_hash_lookahead_tokens
+        is_plain = reaches == [0] and not lookahead  # its blocks are stored whole, as release 0.5.0 did
         return BlockLayout(
             groups,
+            tuple(_parts(index, group.block_bytes, is_whole=is_plain) for index, group in enumerate(groups)),
             alignment=num_pages * page_tokens,
-            lookahead=self.pool.num_hash_lookahead_tokens,
+            hash_tokens=math.gcd(*(group.block_tokens for group in groups)),
+            numerics_class=numerics_class,
             digest=make_layout_digest("vllm", page_tokens, num_pages, *facts),
-            staging_path=paths[0],
-            unsupported=max(executor.collective_rpc("connect_copier", args=paths)),
+            lookahead=lookahead,
         )
+
+    def _connect(self, memory_bytes: int | None, progress: Progress) -> CacheDescription:
+        """Create the arena, and have every rank map and pin it."""
+        num_ranks = self.core.vllm_config.parallel_config.world_size
+        sizes = zip(self.layout.groups, self.page_tokens, strict=True)
+        page_bytes = max(group.block_bytes * tokens // group.block_tokens for group, tokens in sizes)
+        engine_bytes = self.core.scheduler.kv_cache_config.num_blocks * page_bytes
+        is_gpu = not current_platform.is_cpu()
+        budget = budget_bytes(memory_bytes, engine_bytes=engine_bytes, num_ranks=num_ranks, is_gpu=is_gpu)
+        if is_gpu:
+            progress(f"pinning {format_bytes(budget)} of host memory for the prefix cache")
+        self._descriptors.append(arena := create_arena(budget))
+        pipes = [os.pipe() for _ in range(num_ranks)]
+        self._descriptors += chain.from_iterable(pipes)
+        self._reports = [reading for reading, _ in pipes]
+        arena_path, *pipe_paths = (f"/proc/{os.getpid()}/fd/{one}" for one in (arena, *(end for _, end in pipes)))
+        share_bytes = max(group.block_bytes for group in self.layout.groups) // num_ranks
+        states = self.core.model_executor.collective_rpc("connect_copier", args=(arena_path, pipe_paths, share_bytes))
+        if problem := max(state.problem for state in states):
+            raise _UnsupportedError(problem)
+        is_pinned = all(state.is_pinned for state in states)
+        if is_gpu and not is_pinned:
+            progress(f"{WARNING}the prefix cache's host memory could not be pinned, so its copies are slower")
+        return CacheDescription(self.layout, arena_path=arena_path, budget_bytes=budget, is_resident=is_pinned)
+
+
+def _parts(group: int, block_bytes: int, *, is_whole: bool) -> tuple[Part, ...]:
+    sizes = [block_bytes] if is_whole else piece_sizes(block_bytes)
+    return tuple(Part(f"{group} {piece}" if group or piece else "", size) for piece, size in enumerate(sizes))
 
 
 class VllmPrefix:
@@ -155,6 +211,7 @@ class VllmPrefix:
         self._request = request
         self._pool = cache.pool
         self._layout = cache.layout
+        self._reads: deque[Pages] = deque()
         # During a load:
         self._resident: Pages = []
         self._blocks: Sequence[Block] = ()
@@ -178,36 +235,46 @@ class VllmPrefix:
     def count_in_use(self, limit: int) -> int:
         return self._count(limit, lambda page: page.ref_cnt > 0)
 
-    def read(self, blocks: Sequence[Block]) -> int:
+    def read(self, blocks: Sequence[Block], offsets: Sequence[int]) -> int:
         pages = []
         for block in blocks:
             if len(found := self._pages_of(block)) < len(self._page_ends(block)):
                 break
             pages.append(found)
         if pages:
-            self._cache.start_copy(blocks[: len(pages)], pages, to_device=False)
+            self._cache.queue_copy(blocks[: len(pages)], pages, offsets, to_device=False)
+            self._reads.append(list(chain.from_iterable(pages)))
+            self._pool.touch(self._reads[-1])
         return len(pages)
 
-    def begin_load(self, blocks: Sequence[Block]) -> bool:
+    def finish_read(self) -> None:
+        self._pool.free_blocks(reversed(self._reads.popleft()))
+
+    def begin_load(self, blocks: Sequence[Block]) -> None:
         end = self.count_resident(max(block.end for block in blocks))
+        if blocks[0].end > end + self._layout.alignment:  # part of the prefix was evicted since the lookup
+            return
         full_blocks = self._layout.full_blocks(0, end)
         resident = [page for block in full_blocks for page in self._pages_of(block)]
         counts = [len(self._page_ends(block)) for block in blocks]
         # Idle resident pages count as free. Running requests keep spare pages, or the load would preempt them.
         num_spare = len(self._cache.core.scheduler.running) * len(self._layout.groups)
         if sum(counts) + sum(page.ref_cnt == 0 for page in resident) + num_spare > self._pool.get_num_free_blocks():
-            return False
+            return
         self._pool.touch(resident)
         self._resident = resident
         self._blocks = blocks
-        self._new_pages = list(map(self._pool.get_new_blocks, counts))
+        new_pages = iter(self._pool.get_new_blocks(sum(counts)))
+        self._new_pages = [list(islice(new_pages, count)) for count in counts]
         self._num_started = 0
-        return True
 
-    def write(self, count: int) -> None:
+    def write(self, count: int, offsets: Sequence[int]) -> int:
+        if not self._blocks:
+            return 0
         part = slice(self._num_started, self._num_started + count)
         self._num_started += count
-        self._cache.start_copy(self._blocks[part], self._new_pages[part], to_device=True)
+        self._cache.queue_copy(self._blocks[part], self._new_pages[part], offsets, to_device=True)
+        return count
 
     def finish_load(self, num_written: int) -> None:
         for block, pages in zip(self._blocks[:num_written], self._new_pages, strict=False):

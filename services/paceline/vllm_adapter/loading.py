@@ -155,8 +155,16 @@ def start(
     engine = VllmEngine(core, replace(info, features=features), widths, compile_grammar, rank_died, images=images)
     if model_config.use_mla:
         engine.needs_exact_lengths = not all(core.model_executor.collective_rpc("mla_decodes_any_width"))
-    if config.share_prefixes and config.cache.serves_gpus:
-        engine.block_cache = VllmBlockCache(core, head_facts, engine.restart_requests, engine.images)
+    if config.share_prefixes and config.cache.memory_bytes != 0:
+        engine.block_cache = VllmBlockCache(
+            core,
+            head_facts,
+            engine.restart_requests,
+            engine.images,
+            numerics_class=numerics.prefix_class(engine.info),
+            memory_bytes=config.cache.memory_bytes,
+            progress=progress or log.info,
+        )
     return engine
 
 

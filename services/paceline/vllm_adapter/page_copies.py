@@ -1,27 +1,34 @@
-"""Copies KV pages between one rank's device and the staging file, while steps go on.
+"""Copies KV pages between one rank's device and the memory tier's arena, in its own thread and stream.
 
-A page is what vLLM calls a block; see ``kv_blocks``, which decides what is copied. A read gathers its pages on the
-stream of the forward passes, so they may be reused at once. All else runs on another stream and in another thread.
+A page is what vLLM calls a block; see ``kv_blocks``, which decides what is copied and holds the pages meanwhile. The
+host never touches their bytes. Whole records cross the bus, and the device rearranges them in a buffer of its own,
+because a stored block has one order of bytes however the attention backend lays out its layers.
 """
 
 import logging
+import mmap
 import os
-from collections.abc import Callable, Sequence
+import struct
+import time
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import partial
+from itertools import batched
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
-from vllm.utils.torch_utils import PIN_MEMORY, async_tensor_h2d
+from vllm.utils.torch_utils import async_tensor_h2d
 from vllm.v1.kv_cache_interface import group_kernel_blocks
+from vllm.v1.kv_offload.cpu.host_register import host_register
+
+from paceline.prefix_cache.arena import REGION_BYTES
 
 log = logging.getLogger(__name__)
 
-COPIED = b"+"
-FAILED = b"-"
+REPORT = struct.Struct("d")  # a copy's seconds
+FAILED = -1.0
+BUFFER_BYTES = 128 << 20  # of device memory, or one block if that is larger
 
 
 @dataclass
@@ -32,16 +39,24 @@ class PageLayout:
     layers: tuple[object, ...]  # the memory order, and each layer's backend, dtype and shape
 
 
-class GroupPages(NamedTuple):
-    """The blocks of one group in a copy. Each has as many pages."""
+@dataclass
+class CopierState:
+    is_pinned: bool = False
+    problem: str = ""  # why it cannot copy
 
-    group_id: int
+
+class BlockPages(NamedTuple):
     page_ids: list[int]
-    offsets: list[int]  # of each block in the staging file
+    parts: list[tuple[int, int]]  # the offset in the arena and the size of each, for all ranks
+
+
+class Transfer(NamedTuple):
+    to_device: bool
+    groups: dict[int, list[BlockPages]]  # by vLLM's id; a group's blocks have as many pages
 
 
 class PageCopier:
-    """``runner`` is vLLM's model runner. Each copy ends by writing COPIED or FAILED to a pipe."""
+    """``runner`` is vLLM's model runner. Each transfer ends by writing a REPORT to a pipe."""
 
     def __init__(self, runner: Any, rank: int, group_ids: Sequence[int]) -> None:
         self.layouts: list[PageLayout] = []  # by group; empty if the pages cannot be copied
@@ -49,7 +64,8 @@ class PageCopier:
         self._device = runner.device
         self._backend: Any = torch.get_device_module(runner.device)
         self._stream = self._backend.Stream()
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="kv-copies")
+        # A new thread would otherwise open a context on the first GPU.
+        self._thread = ThreadPoolExecutor(1, "kv-copies", self._backend.set_device, (runner.device,))
         self._layers: dict[int, list[Tensor]] = {}  # by group: byte views, indexed by page id
         try:
             for group_id in group_ids:
@@ -58,23 +74,26 @@ class PageCopier:
             log.exception("rank %d: cannot copy this model's KV pages", rank)
             self.layouts = []
 
-    def connect(self, staging_path: str, pipe_path: str) -> None:
-        self._staging = np.asarray(np.memmap(staging_path, np.uint8, "r+"))
+    def connect(self, arena_path: str, pipe_path: str, max_block_bytes: int) -> bool:
+        """Map the arena, and return whether it could be pinned. Copies are slower otherwise."""
+        with open(arena_path, "r+b") as file:
+            memory = mmap.mmap(file.fileno(), 0)
+        memory.madvise(mmap.MADV_DONTDUMP)
+        self._arena = torch.frombuffer(memory, dtype=torch.uint8)
         self._pipe = os.open(pipe_path, os.O_WRONLY)
+        buffer_bytes = max(BUFFER_BYTES, max_block_bytes)
+        self._buffer = torch.empty(buffer_bytes, dtype=torch.uint8, device=self._device)
+        return all(host_register(region.data_ptr(), len(region)) for region in self._arena.split(REGION_BYTES))
 
-    @torch.inference_mode()
-    def start(self, groups: Sequence[GroupPages], *, to_device: bool) -> None:
+    def start(self, transfers: Sequence[Transfer]) -> None:
         """It never raises, which would desynchronise the ranks."""
+        launched = None
         try:
-            if to_device:
-                copy = partial(self._write, groups)
-            else:
-                copy = partial(self._read, groups, [self._gather(group) for group in groups])
-            self._stream.wait_stream(self._backend.current_stream())  # a running step may still write to freed pages
-        except Exception:  # noqa: BLE001  # such as no memory for the gathered pages
-            self._fail()
-        else:
-            self._thread.submit(self._run, copy)
+            launched = self._record_event()
+        except Exception:
+            log.exception("rank %d: failed to start copying KV pages", self._rank)
+        for transfer in transfers:
+            self._thread.submit(self._run, transfer, launched)
 
     def _add_group(self, runner: Any, group_id: int) -> None:
         config = runner.kv_cache_config
@@ -92,58 +111,60 @@ class PageCopier:
         self.layouts.append(PageLayout(sum(layer[0].numel() for layer in views.values()), (order, *facts)))
 
     @torch.inference_mode()
-    def _run(self, copy: Callable[[], None]) -> None:
+    def _run(self, transfer: Transfer, launched: Any) -> None:
+        seconds = FAILED
         try:
+            launched.synchronize()  # a running step may write the pages that are read, or ones that were freed
+            started_s = time.perf_counter()
             with self._backend.stream(self._stream):
                 try:
-                    copy()
+                    for group_id, blocks in transfer.groups.items():
+                        self._copy_group(self._layers[group_id], blocks, to_device=transfer.to_device)
                 finally:
-                    self._synchronise()  # even a failed write must end before its pages are freed
-        except Exception:  # noqa: BLE001  # reported
-            self._fail()
-        else:
-            os.write(self._pipe, COPIED)
+                    self._record_event().synchronize()  # even a failed copy must end before its memory is reused
+            seconds = time.perf_counter() - started_s
+        except Exception:
+            log.exception("rank %d: failed to copy KV pages", self._rank)
+        os.write(self._pipe, REPORT.pack(seconds))
 
-    def _fail(self) -> None:
-        log.exception("rank %d: failed to copy KV pages", self._rank)
-        os.write(self._pipe, FAILED)
-
-    def _gather(self, group: GroupPages) -> Tensor:
-        """Return a row for each block."""
-        page_ids = self._page_ids(group)
-        pages = torch.cat([layer[page_ids].flatten(1) for layer in self._layers[group.group_id]], dim=1)
-        return pages.view(len(group.offsets), -1)
-
-    def _read(self, groups: Sequence[GroupPages], gathered: Sequence[Tensor]) -> None:
-        on_host = [blocks.to("cpu", non_blocking=True) for blocks in gathered]
-        self._synchronise()
-        for group, blocks in zip(groups, on_host, strict=True):
-            for offset, block in zip(group.offsets, blocks.numpy(), strict=True):
-                self._share(offset, len(block))[:] = block
-
-    def _write(self, groups: Sequence[GroupPages]) -> None:
-        for group in groups:
-            layers = self._layers[group.group_id]
-            sizes = [layer[0].numel() for layer in layers]
-            host = torch.empty(len(group.page_ids), sum(sizes), dtype=torch.uint8, device="cpu", pin_memory=PIN_MEMORY)
-            for offset, block in zip(group.offsets, host.view(len(group.offsets), -1).numpy(), strict=True):
-                block[:] = self._share(offset, len(block))
-            page_ids = self._page_ids(group)
-            parts = host.to(self._device, non_blocking=True).split_with_sizes(sizes, dim=1)
+    def _copy_group(self, layers: Sequence[Tensor], blocks: Sequence[BlockPages], *, to_device: bool) -> None:
+        layer_bytes = [layer[0].numel() for layer in layers]
+        share_bytes = len(blocks[0].page_ids) * sum(layer_bytes)
+        for batch in batched(blocks, len(self._buffer) // share_bytes, strict=False):
+            buffer = self._buffer[: len(batch) * share_bytes]
+            on_host = [span for block in batch for span in self._share(block, share_bytes)]
+            on_device = buffer.split_with_sizes([len(span) for span in on_host])
+            page_ids = [page_id for block in batch for page_id in block.page_ids]
+            index = async_tensor_h2d(page_ids, device=self._device, dtype=torch.int64)
+            parts = buffer.view(len(page_ids), -1).split_with_sizes(layer_bytes, dim=1)
+            if to_device:
+                torch._foreach_copy_(on_device, on_host, non_blocking=True)  # one call, without the GIL
             for layer, part in zip(layers, parts, strict=True):
-                layer[page_ids] = part.reshape(-1, *layer.shape[1:])
+                pages, rows = _as_words(layer, part.unflatten(1, layer.shape[1:]))
+                if to_device:
+                    pages[index] = rows
+                else:
+                    rows.copy_(pages[index])
+            if not to_device:
+                torch._foreach_copy_(on_host, on_device, non_blocking=True)
 
-    def _share(self, block_offset: int, num_bytes: int) -> np.ndarray[Any, Any]:
-        """Return this rank's part of a block in the staging file."""
-        start = block_offset + self._rank * num_bytes
-        return self._staging[start : start + num_bytes]
+    def _share(self, block: BlockPages, share_bytes: int) -> Iterator[Tensor]:
+        """Yield this rank's bytes of a block in the arena."""
+        start = self._rank * share_bytes  # within the part
+        for offset, size in block.parts:
+            first, last = max(start, 0), min(start + share_bytes, size)
+            if first < last:
+                yield self._arena[offset + first : offset + last]
+            start -= size
 
-    def _page_ids(self, group: GroupPages) -> Tensor:
-        page_ids: Tensor = async_tensor_h2d(group.page_ids, device=self._device, dtype=torch.int64)
-        return page_ids
-
-    def _synchronise(self) -> None:
-        """Wait for the current stream only."""
+    def _record_event(self) -> Any:
+        """Return an event that waits for the current stream only."""
         event = self._backend.Event()
         event.record()
-        event.synchronize()
+        return event
+
+
+def _as_words(*tensors: Tensor) -> Sequence[Tensor]:
+    """Indexing moves one element at a time, so it is several times faster with the widest that fits."""
+    sizes = (size for one in tensors for size in (one.shape[-1], one.storage_offset(), *one.stride()[:-1]))
+    return tensors if any(size % 8 for size in sizes) else [tensor.view(torch.int64) for tensor in tensors]

@@ -23,7 +23,7 @@ from vllm.v1.outputs import AsyncModelRunnerOutput
 from paceline.vllm_adapter.block_heads import block_speculator
 from paceline.vllm_adapter.logits_processor import AgreementProcessor
 from paceline.vllm_adapter.non_finite import CheckedOutput, check_logits
-from paceline.vllm_adapter.page_copies import GroupPages, PageCopier, PageLayout
+from paceline.vllm_adapter.page_copies import CopierState, PageCopier, PageLayout, Transfer
 from paceline.vllm_adapter.registration import register
 from paceline.vllm_adapter.requests import OutputWithFeatures
 from paceline.vllm_adapter.speculator import VerifierSpeculator
@@ -99,16 +99,14 @@ class VerifierWorker(PlatformWorker):
         self.copier = PageCopier(self.model_runner, self.rank, group_ids)
         return self.copier.layouts
 
-    def connect_copier(self, staging_path: str, pipe_path: str) -> str:
-        """Return why that failed, if it did."""
+    def connect_copier(self, arena_path: str, pipe_paths: list[str], max_block_bytes: int) -> CopierState:
         try:
-            self.copier.connect(staging_path, pipe_path)
-        except OSError as error:
-            return f"rank {self.rank} cannot share memory with vLLM's scheduler: {error}"
-        return ""
+            return CopierState(is_pinned=self.copier.connect(arena_path, pipe_paths[self.rank], max_block_bytes))
+        except (OSError, torch.OutOfMemoryError) as error:
+            return CopierState(problem=f"rank {self.rank} cannot copy KV pages to host memory: {error}")
 
-    def copy_pages(self, groups: list[GroupPages], *, to_device: bool) -> None:
-        self.copier.start(groups, to_device=to_device)
+    def copy_pages(self, transfers: list[Transfer]) -> None:
+        self.copier.start(transfers)
 
     @cached_property
     def processor(self) -> AgreementProcessor:

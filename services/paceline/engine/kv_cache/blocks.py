@@ -1,6 +1,6 @@
 """Moves blocks (runs of published KV pages) between an engine and the cache tiers.
 
-    save: step ─▶ publish ─▶ take_new_blocks ─▶ read ─▶ tiers
+    save: step ─▶ publish ─▶ take_new ─▶ read ─▶ tiers
     load: tiers ─▶ begin_load ─▶ write ─▶ finish_load ─▶ idle pages
 
 Loaded pages are prefix cache hits like any others. A load never waits for context features; a session on pages without
@@ -9,13 +9,11 @@ are bookkeeping.
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from paceline.engine.kv_cache.checkpoints import CheckpointPool
 from paceline.engine.kv_cache.page_split import PageSplit
 from paceline.engine.kv_cache.pages import BlockTable, PendingPrefix
-from paceline.engine.kv_cache.prefix import hash_prompt, make_salt
 from paceline.engine.kv_cache.sizes import PAGE, block_pages
 
 KV = ""  # name of the segment that every block has; feature segments are named after their projector
@@ -69,20 +67,11 @@ class WholeBlocks(NamedTuple):
     split: PageSplit
 
 
-@dataclass(frozen=True, slots=True)
-class Block:
-    """Identifies a block by the hash of its last page, which covers all tokens up to there."""
+class NewBlocks(NamedTuple):
+    """What a session has published."""
 
-    prefix_hash: bytes
-    parent_hash: bytes | None  # of the previous block; None for the first
-
-
-class FullBlock(NamedTuple):
-    """A block whose pages a session has all published."""
-
-    block: Block
-    pages: tuple[int, ...]
-    segments: tuple[str, ...]  # those present; loaded pages may lack features
+    end: int  # of its full blocks, in tokens
+    checkpoint_ends: Sequence[int]  # of the new slots that are worth saving
 
 
 class Blocks:
@@ -108,7 +97,7 @@ class Blocks:
     ) -> None:
         self._table = table
         self._memory = memory
-        self._numerics_class = numerics_class
+        self.numerics_class = numerics_class
         self.pages = pages or block_pages(memory.segments[KV])
         self.checkpoints: Checkpoints | None = None
         if table.checkpointed is not None and checkpoints is not None:
@@ -131,44 +120,33 @@ class Blocks:
         """Bytes per block in each segment."""
         return {name: self.pages * size for name, size in self._memory.segments.items()}
 
-    def take_new_blocks(self, session_id: str) -> list[FullBlock]:
-        """Return the blocks that a session completed since the last call. They are valid until the next step starts."""
-        if session_id not in self._table:
-            return []
-        session = self._table.session_pages(session_id)
-        first = session.num_reported // self.pages
-        session.num_reported = len(session.hashes)
-        new = range(first, len(session.hashes) // self.pages)
-        return [
-            self._full_block(block_of(session.hashes, i, self.pages), self._block_pages(session.pages, i)) for i in new
-        ]
+    def take_new(self, session_id: str) -> NewBlocks | None:
+        """Return what a session has published, if anything is new since the last call.
 
-    def take_new_slots(self, session_id: str, new_blocks: Sequence[FullBlock]) -> list[bytes]:
-        """Return the hashes of the checkpoint slots to save with a session's new blocks.
-
-        Every window page is saved, so that the tiers can serve positions whose window the engine has released.
+        Every window page counts, so that the tiers can serve positions whose window the engine has released.
         """
+        if session_id not in self._table:
+            return None
+        session = self._table.session_pages(session_id)
+        start, end = (count // self.pages * self.tokens for count in (session.num_reported, len(session.hashes)))
+        session.num_reported = len(session.hashes)
+        ends: Sequence[int] = ()
         if self._table.states is not None:
-            return self._table.states.take_new_checkpoints(session_id)
-        return [new.block.prefix_hash for new in new_blocks]
+            ends = self._table.states.take_new_checkpoints(session_id)
+        elif self.checkpoints is not None:
+            ends = range(start + PAGE, end + 1, PAGE)
+        return NewBlocks(end, ends) if end > start or ends else None
 
-    def find_resident(self, hashes: Sequence[bytes], index: int) -> FullBlock | None:
-        """Return block ``index`` of a prefix if the engine has all of it. It is valid until the next step starts."""
-        pages = self._table.resident_pages(hashes[index * self.pages : (index + 1) * self.pages])
-        return self._full_block(block_of(hashes, index, self.pages), tuple(pages)) if len(pages) == self.pages else None
+    def find_resident(self, hashes: Sequence[bytes]) -> tuple[list[int], list[str]] | None:
+        """Return the pages of a block, and the segments that they have. They are valid until the next step starts."""
+        pages = self._table.resident_pages(hashes)
+        if len(pages) < len(hashes):
+            return None
+        missing = self._table.missing_features(pages)
+        return pages, [segment for segment in self._memory.segments if segment not in missing]
 
     def read(self, pages: Sequence[int], segment: str, into: memoryview) -> None:
         self._memory.read_pages(segment, pages, into)
-
-    def page_hashes(self, cache_scope: str, tokens: Sequence[int]) -> list[bytes]:
-        """Hash the pages of a prompt's full blocks, excluding the last token, which is always computed."""
-        salt = make_salt(self._numerics_class, cache_scope, page=PAGE)
-        hashes = hash_prompt(salt, tuple(tokens[:-1]), PAGE)
-        return list(hashes[: len(hashes) // self.pages * self.pages])
-
-    def split(self, hashes: Sequence[bytes]) -> list[Block]:
-        """Group a prefix's page hashes into blocks."""
-        return [block_of(hashes, index, self.pages) for index in range(len(hashes) // self.pages)]
 
     def count_resident(self, hashes: Sequence[bytes]) -> int:
         """Count the leading blocks of a prefix that are entirely in the engine."""
@@ -188,25 +166,14 @@ class Blocks:
             offset = skipped * self._memory.segments[segment]
             self._memory.write_pages(segment, self._block_pages(pending.pages, index)[skipped:], data[offset:])
 
-    def mark_missing(self, pending: PendingPrefix, index: int, segments: Collection[str]) -> None:
-        """Record that block ``index`` was loaded without these feature segments."""
-        start = max(pending.num_resident, index * self.pages)  # resident pages keep what they have
-        self._table.mark_missing(pending.pages[start : (index + 1) * self.pages], frozenset(segments))
+    def mark_missing(self, pending: PendingPrefix, start: int, end: int, segments: Collection[str]) -> None:
+        """Record that these tokens were loaded without some feature segments."""
+        first = max(pending.num_resident, start // PAGE)  # resident pages keep what they have
+        self._table.mark_missing(pending.pages[first : end // PAGE], frozenset(segments))
 
     def finish_load(self, pending: PendingPrefix, num_blocks: int) -> None:
         """Publish the first ``num_blocks`` blocks of the prefix and free the other pages."""
         self._table.finish_load(pending, max(pending.num_resident, num_blocks * self.pages))
 
-    def _full_block(self, block: Block, pages: tuple[int, ...]) -> FullBlock:
-        missing = self._table.missing_features(pages)
-        segments = tuple(segment for segment in self._memory.segments if segment not in missing)
-        return FullBlock(block, pages, segments)
-
     def _block_pages(self, pages: Sequence[int], index: int) -> tuple[int, ...]:
         return tuple(pages[index * self.pages : (index + 1) * self.pages])
-
-
-def block_of(hashes: Sequence[bytes], index: int, pages: int) -> Block:
-    """Return block ``index`` of a prefix, with so many pages per block."""
-    end = (index + 1) * pages
-    return Block(hashes[end - 1], hashes[end - pages - 1] if index else None)

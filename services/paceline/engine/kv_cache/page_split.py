@@ -28,4 +28,4 @@ class PageSplit:
             if (layer in self.windowed_layers) == windowed:
                 parts.append(page[offset : offset + num_bytes])
             offset += num_bytes
-        return memoryview(b"".join(parts))
+        return memoryview(bytearray().join(parts))  # torch warns about read-only buffers

@@ -84,7 +84,7 @@ class SessionPages:
     reserved: int = 0  # positions the session may grow to
     salt: bytes = b""  # start of its hash chain; empty if it never shares
     hashes: list[bytes] = field(default_factory=list)  # of its published pages
-    num_reported: int = 0  # leading pages that were cache hits or that ``Blocks.take_new_blocks`` has seen
+    num_reported: int = 0  # leading pages that were cache hits or that ``Blocks.take_new`` has seen
     is_fork: bool = False
 
     @property

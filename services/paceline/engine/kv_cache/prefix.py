@@ -38,7 +38,7 @@ def hash_pages(salt: bytes, tokens: Sequence[int], *, page: int) -> Iterator[byt
 
 @lru_cache(maxsize=8)
 def hash_prompt(salt: bytes, tokens: tuple[int, ...], page: int) -> tuple[bytes, ...]:
-    """Return ``hash_pages``. The cache tiers and admission both need them, for each choice of a request."""
+    """Return ``hash_pages``. Admission needs them for each choice of a request."""
     return tuple(hash_pages(salt, tokens, page=page))
 
 

@@ -2,7 +2,6 @@
 
 import math
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -27,5 +26,4 @@ class SlotMemory:
         torch.frombuffer(into, dtype=torch.uint8).copy_(self._bytes[slot, offset : offset + len(into)])
 
     def write(self, slot: int, offset: int, data: memoryview) -> None:
-        source = np.frombuffer(data, np.uint8).copy()  # torch warns about read-only buffers
-        self._bytes[slot, offset : offset + len(data)].copy_(torch.from_numpy(source))
+        self._bytes[slot, offset : offset + len(data)].copy_(torch.frombuffer(data, dtype=torch.uint8))

@@ -74,7 +74,7 @@ class _Session:
     next_version: _Version | None = None  # that the running step writes
     planned: list[_Checkpoint] = field(default_factory=list)  # likewise
     unpublished: list[_Checkpoint] = field(default_factory=list)
-    unreported: list[bytes] = field(default_factory=list)  # hashes of lasting checkpoints
+    unreported: list[int] = field(default_factory=list)  # positions of lasting checkpoints
 
 
 class StateTable:
@@ -150,15 +150,15 @@ class StateTable:
                 self.checkpoints.publish(prefix[-1:], [slot])
                 self.checkpoints.release([slot])
                 if session.schedule.is_lasting(len(prefix)) and position >= MIN_REPORTED_TOKENS:
-                    session.unreported.append(prefix[-1])
+                    session.unreported.append(position)
 
-    def take_new_checkpoints(self, session_id: str) -> list[bytes]:
-        """Return the hashes of the lasting checkpoints that a session has published since the last call."""
+    def take_new_checkpoints(self, session_id: str) -> list[int]:
+        """Return the positions of the lasting checkpoints that a session has published since the last call."""
         with self._lock:
             if (session := self._sessions.get(session_id)) is None:
                 return []
-            hashes, session.unreported = session.unreported, []
-            return hashes
+            positions, session.unreported = session.unreported, []
+            return positions
 
     def free(self, session_id: str) -> None:
         with self._lock:

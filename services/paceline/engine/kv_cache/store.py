@@ -159,13 +159,13 @@ class KVStore:
         if self._pages_to_zero and segment == KV:
             self._pages_to_zero.difference_update(pages)
         stored = self._segment(segment)
-        source = np.frombuffer(data, np.uint8).reshape(len(pages), -1)  # torch warns about read-only buffers
+        source = np.frombuffer(data, np.uint8).reshape(len(pages), -1)
         if stored.is_cpu:
             destination = stored.view(torch.uint8).numpy()
             for page, content in zip(pages, source, strict=True):
                 destination[page] = content
         else:
-            copied = torch.from_numpy(source.copy()).view(stored.dtype)
+            copied = torch.from_numpy(source).view(stored.dtype)
             stored.index_copy_(0, torch.tensor(pages, device=stored.device), copied.to(stored.device))
 
     def _segment(self, name: str) -> Tensor:

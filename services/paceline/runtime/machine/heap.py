@@ -8,10 +8,6 @@ import sys
 from collections.abc import Iterator
 
 GC_THRESHOLD = 20_000  # more objects than a batch of rounds allocates, and reference counting frees those
-_M_TRIM_THRESHOLD = -1  # this and the next two are options of glibc's mallopt
-_M_TOP_PAD = -2
-_M_MMAP_THRESHOLD = -3
-_KEPT_BYTES = 32 << 20
 
 
 @contextlib.contextmanager
@@ -44,12 +40,3 @@ def release_free_memory() -> None:
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(0)
-
-
-def reuse_large_buffers() -> None:
-    """Keep some freed memory in each of glibc's arenas. Faulting in a new buffer takes longer than filling it."""
-    configure = getattr(ctypes.CDLL(None), "mallopt", None)
-    if configure is not None:
-        configure(_M_MMAP_THRESHOLD, _KEPT_BYTES)
-        configure(_M_TOP_PAD, _KEPT_BYTES)
-        configure(_M_TRIM_THRESHOLD, 2 * _KEPT_BYTES)

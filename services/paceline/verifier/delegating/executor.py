@@ -1,53 +1,55 @@
 """Moves a delegating verifier's context features and KV blocks as its steps are committed."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-from paceline.engine.round_engine import BatchResult, BatchUpdate
+from paceline.engine.round_engine import BatchResult
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.rpc.trust import Connect
-from paceline.runtime.threads.compute import ComputeThread
+from paceline.runtime.worker.service import Runner
 from paceline.types.messages import StepReport
 from paceline.verifier.delegating.process.client import RemoteEngine
-from paceline.verifier.delegating.tiers.connector import DelegatingKvConnector
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.executor import Executor
 from paceline.verifier.feeds import FeatureRange
+from paceline.verifier.tiers.connector import KvConnector
+from paceline.verifier.tiers.room import Room
 from paceline.verifier.verifier import StepOutput
+
+DEFAULT_PREFILL_TOKEN_S = 1e-4  # for an engine without a cost curve
 
 
 class DelegatingExecutor(Executor):
-    """``thread`` waits for copies of KV blocks. ``wake`` is called when a session's prefix has been loaded."""
-
-    _kv_connector: DelegatingKvConnector | None
+    """``wake`` is called when a session's prefix has been loaded."""
 
     def __init__(
         self,
         verifier: DelegatingVerifier,
         engine: RemoteEngine,
-        thread: ComputeThread,
         *,
         connect: Connect,
         tiers: TieredCache | None,
         wake: Callable[[], None],
     ) -> None:
         kv_connector = None
-        if tiers is not None and engine.block_cache is not None and not engine.block_cache.layout.unsupported:
-            kv_connector = DelegatingKvConnector(
-                verifier, engine.info, engine.block_cache, thread, tiers, cost_curve=engine.cost_curve(), wake=wake
-            )
+        self._cache_runners: list[Runner] = []
+        if tiers is not None and (cache := engine.block_cache) is not None:
+            token_s = min((seconds / rows for rows, seconds in engine.cost_curve()), default=DEFAULT_PREFILL_TOKEN_S)
+            room = Room(verifier, engine.info.kv_tokens)
+            kv_connector = KvConnector(verifier, cache, tiers, token_s=lambda: token_s, wake=wake, room=room)
+            self._cache_runners.append(cache)
         super().__init__(verifier.feeds, kv_connector, connect)
         self.verifier = verifier
 
-    def take_update(self, now: float) -> BatchUpdate | None:
-        update = self.verifier.take_update(now)
-        if update is not None and self._kv_connector is not None:
-            self._kv_connector.saver.on_update(update)
-        return update
+    @property
+    def runners(self) -> Sequence[Runner]:
+        return [*self._cache_runners, *super().runners]
 
     def complete(self, result: BatchResult | None, now: float) -> tuple[StepOutput, StepReport]:
         completed = self.verifier.complete(result, now)
-        if result is not None and self._kv_connector is not None:
-            self._kv_connector.saver.on_step(result)
+        if self._kv_connector is not None:
+            step = result or BatchResult()
+            has_decodes = len(step.request_ids) > len(step.prefills)
+            self._kv_connector.on_step(step.prefills, step.duration_s, has_decodes=has_decodes)
         self.wake()
         return completed
 

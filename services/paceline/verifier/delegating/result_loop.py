@@ -89,7 +89,7 @@ class ResultLoop:
         raise EngineFailed(f"the engine has finished no step for {self._timeout_s:g} s")
 
     def _send_update(self, stream: StepStream) -> None:
-        if (update := self._executor.take_update(self._clock())) is not None:
+        if (update := self._verifier.take_update(self._clock())) is not None:
             stream.send(update)
 
     def _complete(self, stream: StepStream, result: BatchResult | None) -> None:

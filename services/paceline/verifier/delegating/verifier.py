@@ -14,7 +14,7 @@ from paceline.engine.interface import EngineInfo, Scores, SliceResult
 from paceline.engine.round_engine import NO_SCORES, BatchResult, BatchUpdate, Grant, NewRequest, StepFeatures
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain, TreeRow
 from paceline.text.output_processor import Detokenizer
-from paceline.types.messages import Resync, SessionOpen, StepReport, Verdict, VerifyResult, VerifyTask
+from paceline.types.messages import Resync, StepReport, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.delegating.features import FeatureCache, SessionFeatures
 from paceline.verifier.delegating.outputs import RequestOutput, judge, outputs_of
 from paceline.verifier.feeds import FeatureRange
@@ -81,7 +81,6 @@ class DelegatingVerifier(Verifier):
         return bool(self._answerable)
 
     def begin_kv_load(self, session_id: str) -> None:
-        """Keep a new session out of steps until ``end_kv_load``, while its prefix is loaded from a cache tier."""
         self._loading_kv.add(session_id)
 
     def end_kv_load(self, session_id: str) -> None:
@@ -98,13 +97,6 @@ class DelegatingVerifier(Verifier):
             yield
         finally:
             self._num_without_room -= 1
-
-    def awaits_output(self, opening: SessionOpen) -> bool:
-        """Whether the session is still open, and has committed nothing since."""
-        session = self._table.get(opening.session_id)
-        if session is None or session.ledger.opening.lease_epoch != opening.lease_epoch:
-            return False
-        return len(session.ledger.tokens) == len(opening.tokens)
 
     def take_update(self, now: float) -> BatchUpdate | None:
         """Return what the engine has not been told yet. A new request's tokens grow with later commits."""

@@ -7,16 +7,19 @@ from functools import partial
 
 from paceline.engine import isolation
 from paceline.engine.interface import Engine, FeatureRows, StepPlan, StepResult
+from paceline.engine.kv_cache.block_layout import Block
+from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.vision.images import NativeImages
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.rpc.trust import Connect
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.verifier.executor import Executor
 from paceline.verifier.feeds import FeatureRange
+from paceline.verifier.native.block_cache import CHECKPOINTS, NativeBlockCache
 from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.native.image_encoder import ImageEncoder
-from paceline.verifier.native.kv_connector import KvConnector
 from paceline.verifier.native.verifier import NativeVerifier
+from paceline.verifier.tiers.connector import KvConnector
 from paceline.verifier.verifier import StepOutput
 
 log = logging.getLogger(__name__)
@@ -34,8 +37,6 @@ class StepOutcome:
 class NativeExecutor(Executor):
     """``wake`` is called when a session's prefix has been loaded, or its images have been encoded."""
 
-    _kv_connector: KvConnector | None
-
     def __init__(
         self,
         verifier: NativeVerifier,
@@ -47,7 +48,10 @@ class NativeExecutor(Executor):
         wake: Callable[[], None],
         images: NativeImages | None = None,
     ) -> None:
-        kv_connector = None if tiers is None else KvConnector(verifier, engine.blocks, thread, tiers, wake=wake)
+        kv_connector = None
+        if tiers is not None:
+            cache = NativeBlockCache(engine.blocks, thread)
+            kv_connector = KvConnector(verifier, cache, tiers, token_s=verifier.prefill_token_s, wake=wake)
         super().__init__(verifier.feeds, kv_connector, connect)
         self._verifier = verifier
         self._engine = engine
@@ -85,11 +89,25 @@ class NativeExecutor(Executor):
         """Commit a step. Return its output and its duration in seconds."""
         output = self._verifier.complete(plan, outcome.result, now, outcome.following)
         if self._kv_connector is not None:
-            self._kv_connector.save_new_blocks(plan)
+            self._save_new_blocks(self._kv_connector, plan, outcome.result.duration_s)
         for feature_range, data in outcome.features:
             self._verifier.feeds.send_step_features(feature_range, data)
         self.wake()
         return output, outcome.result.duration_s
+
+    def _save_new_blocks(self, connector: KvConnector, plan: StepPlan, duration_s: float) -> None:
+        blocks = self._engine.blocks
+        prefills = []
+        for piece in plan.slices:
+            if len(piece.tokens) > max(1, piece.samples):
+                prefills.append((piece.start, piece.end))
+            # A step may reach a checkpoint among the drafts that it replays.
+            if blocks.checkpoints is None and piece.start // PAGE == piece.end // PAGE:  # it filled no page
+                continue
+            session = self._verifier.session(piece.session_id)
+            if session is not None and (new := blocks.take_new(piece.session_id)) is not None:
+                connector.save(session, new.end, [Block(CHECKPOINTS, end) for end in new.checkpoint_ends])
+        connector.on_step(prefills, duration_s, has_decodes=len(prefills) < len(plan.slices))
 
     def _locate(self, span: FeatureRange) -> FeatureRows:
         """Submit the read to the engine's thread without yielding, before any pages can change."""

@@ -71,18 +71,10 @@ class NativeVerifier(Verifier):
     def num_waiting_rounds(self) -> int:
         return len(self._queue)
 
-    def tenant(self, session_id: str) -> str | None:
-        session = self._table.get(session_id)
-        return session.ledger.opening.tenant if session else None
-
-    def scopes_and_tokens(self) -> list[tuple[str, tuple[int, ...]]]:
-        return [(session.ledger.opening.cache_scope, tuple(session.ledger.cache_tokens)) for session in self._table]
-
-    def estimate_prefill_s(self, num_tokens: int) -> float:
-        return num_tokens * self._prefill_limiter.prefill_token_s()
+    def prefill_token_s(self) -> float:
+        return self._prefill_limiter.prefill_token_s()
 
     def begin_kv_load(self, session_id: str) -> None:
-        """Keep a session out of steps until ``end_kv_load``, while its prefix is loaded from a cache tier."""
         self._loading_kv.add(session_id)
 
     def end_kv_load(self, session_id: str) -> None:

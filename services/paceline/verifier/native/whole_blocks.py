@@ -3,88 +3,47 @@
 Such blocks come from releases up to 0.4.0, and from verifiers with ``trim_sliding_windows: false``.
 """
 
-from collections.abc import Callable, Sequence
-from contextlib import aclosing
-from functools import partial
+from collections.abc import Sequence
 
-from paceline.engine.kv_cache.blocks import KV, Blocks, block_of
-from paceline.engine.kv_cache.pages import PendingPrefix
+from paceline.engine.kv_cache.block_layout import Block
+from paceline.engine.kv_cache.blocks import KV, Blocks
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.prefix_cache.blocks import make_layout_digest
-from paceline.prefix_cache.tiers import Payloads, PrefixMatch, TieredCache
+from paceline.prefix_cache.record import Record
 from paceline.runtime.threads.compute import ComputeThread
-from paceline.verifier.native.block_keys import block_keys
+from paceline.verifier.ledger import SessionLedger
+from paceline.verifier.native.page_loads import PageLoad, page_layout
+from paceline.verifier.tiers.chain import Chain
+from paceline.verifier.tiers.engine_cache import Residence
 
-_Page = dict[str, memoryview]  # by segment, without those that the tier lacks
 
+class WholeBlockPrefix(PageLoad):
+    """Implements ``LoadTarget``."""
 
-class WholeBlockLoader:
-    """Use it from the event loop only. The arguments are those of ``CheckpointConnector``."""
-
-    def __init__(
-        self, blocks: Blocks, thread: ComputeThread, tiers: TieredCache, *, prefill_s: Callable[[int], float]
-    ) -> None:
+    def __init__(self, blocks: Blocks, thread: ComputeThread, ledger: SessionLedger) -> None:
         assert blocks.whole is not None
         assert blocks.checkpoints is not None
         facts, self._block_pages, self._split = blocks.whole
-        self._layout = make_layout_digest(*facts)
-        self._page_bytes = blocks.segments | {KV: self._split.page_bytes}
-        self._blocks = blocks
         self._checkpoints = blocks.checkpoints
-        self._pool = blocks.checkpoints.pool
-        self._thread = thread
-        self._tiers = tiers
-        self._prefill_s = prefill_s
+        self._page_bytes = blocks.segments | {KV: self._split.page_bytes}
+        segments = {name: self._block_pages * num_bytes for name, num_bytes in self._page_bytes.items()}
+        super().__init__(blocks, thread, Chain(page_layout(blocks, self._block_pages * PAGE, segments, facts), ledger))
 
-    async def load(self, tenant: str, page_hashes: Sequence[bytes]) -> None:
-        """Load the blocks of a prompt that lie beyond its last checkpoint in the engine."""
-        num_resumable = self._pool.count_resumable(page_hashes[: self._blocks.count_resident(page_hashes)])
-        indices = range(num_resumable // self._block_pages, len(page_hashes) // self._block_pages)
-        if not indices:
-            return
-        blocks = [block_of(page_hashes, index, self._block_pages) for index in indices]
-        num_pages = len(blocks) * self._block_pages
-        found = await self._tiers.find(
-            block_keys(blocks, self._layout, self._page_bytes),
-            size=num_pages * sum(self._page_bytes.values()),
-            recompute_s=self._prefill_s(num_pages * PAGE),
-        )
-        if found is not None:
-            start = indices.start * self._block_pages
-            await self._read(tenant, page_hashes[: start + len(found.links) * self._block_pages], start, found)
+    async def look_up(self) -> Residence:
+        """Resident pages beyond the last checkpoint are read again, for their windows."""
+        _, num_resumable = self._count(self.chain.end)
+        return Residence(self.chain.align(num_resumable), self.chain.align(num_resumable))
 
-    async def _read(self, tenant: str, prefix: Sequence[bytes], start: int, found: PrefixMatch) -> None:
-        pending = self._blocks.begin_load(prefix, start)
-        if pending is None and self._blocks.count_resident(prefix) < len(prefix):  # the pages do not fit
-            return
-        self._pool.expect(prefix)
-        num_written = start
-        try:
-            async with aclosing(self._tiers.read(found, tenant)) as batches:
-                async for batch in batches:
-                    pages = [self._page(payloads, index) for payloads in batch for index in range(self._block_pages)]
-                    for index, page in enumerate(pages, num_written):
-                        if pending is not None and (missing := self._page_bytes.keys() - page.keys()):
-                            self._blocks.mark_missing(pending, index, missing)
-                    await self._thread.start(partial(self._write, prefix, pending, num_written, pages))
-                    num_written += len(pages)
-        finally:
-            if pending is not None:
-                self._blocks.finish_load(pending, num_written)
-            if num_written < len(prefix):
-                self._pool.drop(prefix[-1])
+    def begin_load(self, blocks: Sequence[Block]) -> None:
+        self._begin(blocks[0].end - self.chain.layout.alignment, blocks[-1].end)
 
-    def _page(self, block: Payloads, index: int) -> _Page:
-        return {
-            segment: payload[index * size : (index + 1) * size]
-            for (segment, size), payload in zip(self._page_bytes.items(), block, strict=True)
-            if payload is not None
-        }
-
-    def _write(self, prefix: Sequence[bytes], pending: PendingPrefix | None, start: int, pages: list[_Page]) -> None:
-        for index, page in enumerate(pages, start):
-            if index >= len(prefix) - self._pool.span:
-                self._checkpoints.write(prefix[index], [self._split.window_page(page[KV])])
-            if pending is not None:
-                for segment, data in page.items():
-                    self._blocks.write(pending, index, segment, self._split.kv_page(data) if segment == KV else data)
+    def _write_block(self, block: Block, records: Sequence[Record | None]) -> None:
+        for number, index in enumerate(range(block.end // PAGE - self._block_pages, block.end // PAGE)):
+            for (segment, size), record in zip(self._page_bytes.items(), records, strict=True):
+                if record is None:
+                    continue
+                page = record.payload[number * size : (number + 1) * size]
+                if segment == KV and index >= len(self._hashes) - self._checkpoints.pool.span:
+                    self._checkpoints.write(self._hashes[index], [self._split.window_page(page)])
+                if self._pending is not None:
+                    data = self._split.kv_page(page) if segment == KV else page
+                    self._blocks.write(self._pending, index, segment, data)

@@ -1,27 +1,25 @@
-"""A ``BlockCache`` in the engine's process, as the verifier's cache tiers see it."""
+"""A ``BlockCache`` in the engine's process, as the verifier's cache tiers see it. ``block_server`` answers."""
 
-import threading
+import asyncio
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from functools import cached_property, partial
 from itertools import count
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple
 
-import numpy as np
-
-from paceline.engine.kv_cache.block_cache import Block, BlockCache, BlockLayout, CachedPrefix
+from paceline.engine.kv_cache.block_layout import Block, BlockLayout
 from paceline.types.images import ImageSpan
-from paceline.verifier.delegating.process.calls import Caller, Reply, serve_calls
+from paceline.verifier.delegating.process.calls import PipelinedCaller, Reply
 from paceline.verifier.delegating.process.channel import Sockets
+from paceline.verifier.tiers.chain import Chain
+from paceline.verifier.tiers.engine_cache import BlockRecords, Copied, LoadTarget, Residence
 
 Method = Literal["look_up", "checkpoints", "read", "begin_load", "write", "finish_load", "checkpoint_requests"]
 
 
-class _Call(NamedTuple):
+class Call(NamedTuple):
     method: Method
-    numbers: Sequence[int] = ()
+    numbers: Sequence[int] = ()  # positions, or offsets in the arena
     blocks: Sequence[Block] = ()
     prefix_id: int = 0
     cache_scope: str = ""
@@ -31,156 +29,104 @@ class _Call(NamedTuple):
     images: Sequence[ImageSpan] = ()
 
 
-class Residence(NamedTuple):
-    """The three counts of a ``CachedPrefix``."""
-
-    num_resident: int
-    num_resumable: int
-    num_in_use: int
+class Answer(NamedTuple):
+    numbers: Sequence[int] = ()
+    copy_s: float = 0.0
 
 
 class RemoteBlockCache:
-    """Only ``new_prefix`` and ``extend`` never block. Any thread may use it, but only one may copy."""
+    """Implements ``EngineCache``. Calls are answered while ``run`` runs."""
+
+    reports_checkpoints = False
 
     def __init__(self, layout: BlockLayout, sockets: Sockets, timeout_s: float) -> None:
         self.layout = layout
-        self._lookups = Caller(sockets.lookups, sockets, Reply[list[int]], timeout_s)
-        self._copies = Caller(sockets.copies, sockets, Reply[list[int]], timeout_s)
+        self._lookups = PipelinedCaller(sockets.lookups, sockets, Reply[Answer], timeout_s)
+        self._copies = PipelinedCaller(sockets.copies, sockets, Reply[Answer], timeout_s)
         self._prefix_ids = count()
         self._dropped: deque[int] = deque()
 
-    @cached_property
-    def staging(self) -> np.ndarray[Any, Any]:
-        return np.asarray(np.memmap(self.layout.staging_path, np.uint8, "r+"))
+    async def run(self) -> None:
+        await asyncio.gather(self._lookups.run(), self._copies.run())
 
-    def new_prefix(self, cache_scope: str, tokens: Sequence[int], images: Sequence[ImageSpan] = ()) -> RemotePrefix:
-        prefix_id = next(self._prefix_ids)
-        prefix = RemotePrefix(self, prefix_id, cache_scope, tokens, images)
+    def close(self) -> None:
+        pass
+
+    def new_prefix(self, chain: Chain) -> RemotePrefix:
+        return RemotePrefix(self, next(self._prefix_ids), chain)
+
+    async def checkpoint_requests(self) -> None:
+        if self.layout.has_checkpoints:
+            await self.call(Call("checkpoint_requests"), lambda _: None)
+
+    def drop_with(self, prefix: RemotePrefix, prefix_id: int) -> None:
+        """Make the engine forget a prefix once nothing here refers to it, not even a call under way."""
         weakref.finalize(prefix, self._dropped.append, prefix_id)
-        return prefix
 
-    def checkpoint_requests(self) -> None:
-        self.call(_Call("checkpoint_requests"))
-
-    def call(self, call: _Call) -> Sequence[int]:
+    def call[T](self, call: Call, on_answer: Callable[[Answer], T]) -> asyncio.Future[T]:
         caller = self._lookups if call.method == "look_up" else self._copies
-        dropped = []
-        with suppress(IndexError):
-            while True:
-                dropped.append(self._dropped.popleft())
-        return caller.call(call._replace(dropped=dropped))
+        dropped = [self._dropped.popleft() for _ in range(len(self._dropped))]
+        return caller.call(call._replace(dropped=dropped), on_answer)
 
 
 class RemotePrefix:
-    """Like ``CachedPrefix``, but it waits for its copies. New tokens travel with the next call."""
+    """Implements ``EnginePrefix``. New tokens travel with the calls, until one of them has been answered."""
 
-    def __init__(
-        self,
-        cache: RemoteBlockCache,
-        prefix_id: int,
-        cache_scope: str,
-        tokens: Sequence[int],
-        images: Sequence[ImageSpan],
-    ) -> None:
-        self._images = images
+    def __init__(self, cache: RemoteBlockCache, prefix_id: int, chain: Chain) -> None:
+        self.chain = chain
         self._cache = cache
         self._prefix_id = prefix_id
-        self._cache_scope = cache_scope
-        self._tokens = list(tokens)
-        self._num_sent = 0
-        self._num_written = 0  # blocks of the current load
+        self._is_known = False  # to the engine
+        self._num_received = 0  # tokens
 
-    def extend(self, tokens: Sequence[int]) -> None:
-        self._tokens += tokens
+    async def look_up(self) -> Residence:
+        return await self._call(Call("look_up", [self.chain.end]), lambda answer: Residence(*answer.numbers))
 
-    def look_up(self, limit: int) -> Residence:
-        """It does not wait for a step."""
-        return Residence(*self._call("look_up", [limit]))
+    async def checkpoints(self, limits: Sequence[int]) -> Sequence[int]:
+        """The engine first applies the updates that were sent."""
+        return await self._call(Call("checkpoints", limits), lambda answer: answer.numbers)
 
-    def checkpoints(self, limits: Sequence[int]) -> Sequence[int]:
-        """Return ``count_resumable`` for each limit, once the engine has applied the updates that were sent."""
-        return self._call("checkpoints", limits)
-
-    def read(self, blocks: Sequence[Block]) -> int:
-        return self._call("read", blocks=blocks)[0]
-
-    def begin_load(self, blocks: Sequence[Block]) -> bool:
-        self._num_written = 0
-        return bool(self._call("begin_load", blocks=blocks)[0])
-
-    def write(self, num_blocks: int) -> None:
-        self._call("write", [num_blocks])
-        self._num_written += num_blocks
-
-    def finish_load(self) -> None:
-        self._call("finish_load", [self._num_written])
-
-    def _call(self, method: Method, numbers: Sequence[int] = (), blocks: Sequence[Block] = ()) -> Sequence[int]:
-        start = self._num_sent
-        tokens = self._tokens[start:]
-        call = _Call(method, numbers, blocks, self._prefix_id, self._cache_scope, start, tokens, images=self._images)
-        values = self._cache.call(call)
-        self._num_sent = start + len(tokens)
-        return values
-
-
-class BetweenSteps(Protocol):
-    def __call__[T](self, work: Callable[[], T]) -> T:
-        """Run a function in the engine's thread, and wait for its result."""
-
-
-class BlockCacheServer:
-    """Answers a ``RemoteBlockCache`` in two threads."""
-
-    def __init__(self, cache: BlockCache, between_steps: BetweenSteps) -> None:
-        self._cache = cache
-        self._between_steps = between_steps
-        self._prefixes: dict[int, tuple[CachedPrefix, int]] = {}  # by id, with their lengths
-        self._lock = threading.Lock()
-
-    def start(self, sockets: Sockets) -> None:
-        for name, end in (("kv-lookups", sockets.lookups), ("kv-copies", sockets.copies)):
-            serve_calls(name, end, sockets, _Call, self._answer)
-
-    def _answer(self, call: _Call) -> Sequence[int]:
-        """If it raises, the verifier computes the blocks instead."""
-        with self._lock:
-            for prefix_id in call.dropped:
-                self._prefixes.pop(prefix_id, None)
-        if call.method == "checkpoint_requests":
-            self._between_steps(self._cache.checkpoint_requests)
-            return ()
-        return self._run(call, self._prefix(call))
-
-    def _run(self, call: _Call, prefix: CachedPrefix) -> Sequence[int]:
-        match call.method:
-            case "look_up":
-                num_resident = prefix.count_resident(*call.numbers)
-                has_checkpoints = self._cache.layout.has_checkpoints
-                num_resumable = prefix.count_resumable(num_resident) if has_checkpoints else num_resident
-                return num_resident, num_resumable, prefix.count_in_use(num_resident)
-            case "checkpoints":
-                return self._between_steps(lambda: list(map(prefix.count_resumable, call.numbers)))
-            case "read":
-                num_read = self._between_steps(partial(prefix.read, call.blocks))
-                self._cache.wait_for_copy()
-                return [num_read]
-            case "begin_load":
-                return [int(self._between_steps(partial(prefix.begin_load, call.blocks)))]
-            case "write":
-                self._between_steps(partial(prefix.write, *call.numbers))
-                self._cache.wait_for_copy()
-            case "finish_load":
-                self._between_steps(partial(prefix.finish_load, *call.numbers))
+    def other_layouts(self) -> Sequence[LoadTarget]:
         return ()
 
-    def _prefix(self, call: _Call) -> CachedPrefix:
-        with self._lock:
-            if call.prefix_id in self._prefixes:
-                prefix, length = self._prefixes[call.prefix_id]
-                if new_tokens := call.tokens[length - call.start :]:
-                    prefix.extend(new_tokens)
-            else:
-                prefix, length = self._cache.new_prefix(call.cache_scope, call.tokens, call.images), 0
-            self._prefixes[call.prefix_id] = prefix, max(length, call.start + len(call.tokens))
-            return prefix
+    def read(self, blocks: Sequence[BlockRecords]) -> asyncio.Future[Copied]:
+        def mark_filled(answer: Answer) -> Copied:
+            [num_blocks] = answer.numbers
+            for _, records in blocks[:num_blocks]:
+                for record in filter(None, records):
+                    record.is_filled = True
+            return Copied(num_blocks, answer.copy_s)
+
+        return self._call(_copy_call("read", blocks), mark_filled)
+
+    def begin_load(self, blocks: Sequence[Block]) -> None:
+        self._call(Call("begin_load", blocks=blocks), lambda _: None)
+
+    def write(self, blocks: Sequence[BlockRecords]) -> asyncio.Future[Copied]:
+        def count_written(answer: Answer) -> Copied:
+            return Copied(len(blocks[: answer.numbers[0]]), answer.copy_s)  # this keeps the records until then
+
+        return self._call(_copy_call("write", blocks), count_written)
+
+    def finish_load(self) -> asyncio.Future[int]:
+        return self._call(Call("finish_load"), lambda answer: answer.numbers[0])
+
+    def _call[T](self, call: Call, on_answer: Callable[[Answer], T]) -> asyncio.Future[T]:
+        if not self._is_known:
+            self._is_known = True
+            self._cache.drop_with(self, self._prefix_id)
+        ledger, start = self.chain.ledger, self._num_received
+        end = len(ledger.tokens)
+
+        def acknowledge(answer: Answer) -> T:
+            self._num_received = max(self._num_received, end)
+            return on_answer(answer)
+
+        call = call._replace(prefix_id=self._prefix_id, start=start, tokens=ledger.tokens[start:])
+        call = call._replace(cache_scope=ledger.opening.cache_scope, images=ledger.opening.images)
+        return self._cache.call(call, acknowledge)
+
+
+def _copy_call(method: Method, blocks: Sequence[BlockRecords]) -> Call:
+    offsets = [record.payload_offset for _, records in blocks for record in filter(None, records)]
+    return Call(method, offsets, [block for block, _ in blocks])

@@ -1,5 +1,6 @@
 """The socket pairs between a verifier and its engine. A frame is a length and then MessagePack."""
 
+import asyncio
 import socket
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,7 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from paceline.engine.interface import EngineInfo
-from paceline.engine.kv_cache.block_cache import BlockLayout
+from paceline.engine.kv_cache.block_cache import CacheDescription
 from paceline.engine.round_engine import BatchResult
 
 HEADER = Struct("<Q")
@@ -46,7 +47,7 @@ class EngineDescription:
     max_draft_tokens: int
     cost_curve: tuple[tuple[int, float], ...]
     tokenizer_files: dict[str, bytes]
-    blocks: BlockLayout | None  # if the configuration gives the engine any cache tiers
+    blocks: CacheDescription | None  # if the configuration gives the engine any cache tiers
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +74,11 @@ def encode_frame(message: object) -> bytearray:
 def decode[T](data: bytes | memoryview, kind: type[T]) -> T:
     message: T = _decoder(kind).decode(data)  # type: ignore[arg-type]  # classes are hashable
     return message
+
+
+async def read_frame[T](reader: asyncio.StreamReader, kind: type[T]) -> T:
+    [size] = HEADER.unpack(await reader.readexactly(HEADER.size))
+    return decode(await reader.readexactly(size), kind)
 
 
 _ENCODER = msgspec.msgpack.Encoder()

@@ -17,14 +17,13 @@ from paceline.runtime.programs.scratch import Scratch
 from paceline.types.errors import Unavailable
 from paceline.verifier.delegating.process.block_cache import RemoteBlockCache
 from paceline.verifier.delegating.process.channel import (
-    HEADER,
     Channel,
     EngineDescription,
     Loading,
     SentResult,
     Sockets,
-    decode,
     encode_frame,
+    read_frame,
 )
 from paceline.verifier.delegating.process.images import RemoteImages
 from paceline.verifier.executor import STEP_TIMEOUT_S
@@ -49,8 +48,7 @@ class StepStream:
 
     async def receive(self) -> BatchResult:
         try:
-            [size] = HEADER.unpack(await self._reader.readexactly(HEADER.size))
-            result, sent_at_s = decode(await self._reader.readexactly(size), SentResult)
+            result, sent_at_s = await read_frame(self._reader, SentResult)
         except asyncio.IncompleteReadError, ConnectionError:
             raise EngineFailed("the engine's process has ended") from None
         if result.tree_lead_s:  # the result was late by this much, and a tree needs about as long to the engine
@@ -74,8 +72,8 @@ class RemoteEngine:
         self.description = description
         self.info = description.info
         self.max_draft_tokens = description.max_draft_tokens
-        blocks = description.blocks
-        self.block_cache = None if blocks is None else RemoteBlockCache(blocks, sockets, call_timeout_s)
+        layout = None if description.blocks is None else description.blocks.layout
+        self.block_cache = None if layout is None else RemoteBlockCache(layout, sockets, call_timeout_s)
         self.images = RemoteImages(sockets, call_timeout_s)
         self._sockets = sockets
         self._reap = reap

@@ -11,7 +11,7 @@ from functools import partial
 
 from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import BatchResult, BatchUpdate, RoundEngine
-from paceline.verifier.delegating.process.block_cache import BlockCacheServer
+from paceline.verifier.delegating.process.block_server import BlockCacheServer
 from paceline.verifier.delegating.process.channel import (
     Channel,
     EngineDescription,
@@ -26,20 +26,33 @@ MAX_UPDATES = 256  # before one step
 
 
 class EngineServer:
+    """Also implements ``EngineJobs``."""
+
     def __init__(self, engine: RoundEngine, block_cache: BlockCache | None, sockets: Sockets) -> None:
         self._engine = engine
         self._block_cache = block_cache
         self._sockets = sockets
         self._steps = Channel(sockets.steps)
         self._jobs: deque[Callable[[], None]] = deque()
-        self._job_bell, self._job_signal = socket.socketpair()  # a byte for each job
+        self._releases: deque[Callable[[], object]] = deque()
+        self._job_bell, self._job_signal = socket.socketpair()  # a byte for each of those
+
+    def between_steps[T](self, work: Callable[[], T]) -> Future[T]:
+        future: Future[T] = Future()
+        self._jobs.append(partial(_run_job, work, future))
+        self._job_bell.send(b"\0")
+        return future
+
+    def before_updates(self, work: Callable[[], object]) -> None:
+        self._releases.append(work)
+        self._job_bell.send(b"\0")
 
     def run(self, tokenizer_files: dict[str, bytes]) -> None:
         """Announce the engine, and serve until the verifier ends. Raises EngineFailed."""
         engine, cache = self._engine, self._block_cache
         if cache is not None:
-            BlockCacheServer(cache, self._between_steps).start(self._sockets)
-        blocks = None if cache is None else cache.layout
+            BlockCacheServer(cache, self).start(self._sockets)
+        blocks = None if cache is None else cache.description
         description = EngineDescription(
             engine.info, engine.max_draft_tokens, engine.cost_curve(), tokenizer_files, blocks
         )
@@ -66,15 +79,20 @@ class EngineServer:
                 self._steps.send(SentResult(result, now))
 
     def _wait_for_work(self, timeout_s: float) -> None:
-        """Apply all updates, and then run a job, which may expect the requests that they close to be freed."""
+        """Apply all updates, and then run the jobs, which may expect the requests that those close to be freed."""
         readable, _, _ = select.select([self._sockets.steps, self._job_signal], [], [], max(0.0, timeout_s))
-        if readable:
-            for _ in range(MAX_UPDATES):
-                if not self._apply_update(0.0):
-                    break
+        if not readable:
+            return
         if self._job_signal in readable:
-            self._job_signal.recv(1)
-            self._jobs.popleft()()
+            self._job_signal.recv(1 << 16)
+        jobs = [self._jobs.popleft() for _ in range(len(self._jobs))]
+        for _ in range(MAX_UPDATES):
+            if not self._apply_update(0.0):
+                break
+        for job in jobs:
+            job()
+        if jobs and self._block_cache is not None:
+            self._block_cache.start_copies()
 
     def _wait_for_trees(self, duration_s: float) -> None:
         deadline_s = time.monotonic() + duration_s
@@ -84,15 +102,11 @@ class EngineServer:
 
     def _apply_update(self, timeout_s: float) -> bool:
         readable, _, _ = select.select([self._sockets.steps], [], [], timeout_s)
+        while self._releases:
+            self._releases.popleft()()
         if readable:
             self._engine.update(self._steps.receive(BatchUpdate))
         return bool(readable)
-
-    def _between_steps[T](self, work: Callable[[], T]) -> T:
-        future: Future[T] = Future()
-        self._jobs.append(partial(_run_job, work, future))
-        self._job_bell.send(b"\0")
-        return future.result()
 
 
 def _run_job[T](work: Callable[[], T], future: Future[T]) -> None:

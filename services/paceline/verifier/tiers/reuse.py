@@ -1,13 +1,13 @@
 """Tells which prefixes were seen before, and whether new ones are worth storing on their first use.
 
-A GPU's cache is usually larger than the memory tier, so that tier cannot keep blocks until their second use. Waiting
-for it would compute each turn of an agent twice, and storing everything would wear out a disk with one-off prompts.
+Waiting for a second use would lose every conversation's latest turn with its verifier, and storing everything would
+wear out a disk with one-off prompts.
 """
 
 from collections import OrderedDict
 
 from paceline.types.table_sizes import TRACKED_BLOCKS
-from paceline.verifier.delegating.tiers.chain import SessionBlocks
+from paceline.verifier.tiers.chain import Chain
 
 MAX_ALLOWANCE_TOKENS = 1 << 20
 MIN_PROMPT_TOKENS = 512  # a shorter one is cheap to compute again, and is stored only on its second use
@@ -20,7 +20,7 @@ class Reuse:
         self._allowance_tokens = allowance_tokens
         self._was_reused: OrderedDict[bytes, bool] = OrderedDict()  # by prefix hash, oldest first
 
-    def record_use(self, chain: SessionBlocks) -> int:
+    def record_use(self, chain: Chain) -> int:
         """Return the length of the longest prefix of a new request that was seen before."""
         ends = range(chain.end, 0, -self._alignment)
         num_seen = next((end for end in ends if chain.hash_at(end) in self._was_reused), 0)
@@ -31,13 +31,13 @@ class Reuse:
             self._allowance_tokens = min(self._allowance_tokens + REWARD * self._alignment, MAX_ALLOWANCE_TOKENS)
         return num_seen
 
-    def record_new(self, chain: SessionBlocks, start: int) -> bool:
+    def record_new(self, chain: Chain, start: int) -> bool:
         """Remember a text from ``start`` on. Return whether to store that part."""
         for end in range(start + self._alignment, chain.end + 1, self._alignment):
             self._was_reused.setdefault(chain.hash_at(end), False)
         while len(self._was_reused) > TRACKED_BLOCKS:
             self._was_reused.popitem(last=False)
-        if chain.prompt_len < MIN_PROMPT_TOKENS:
+        if chain.ledger.opening.prompt_len < MIN_PROMPT_TOKENS:
             return False
         is_allowed = self._allowance_tokens > 0
         self._allowance_tokens = max(0, self._allowance_tokens - (chain.end - start))
