@@ -1,5 +1,6 @@
 """A vLLM executor whose steps run on ``timed_device``. The real worker only describes the model's KV cache."""
 
+import mmap
 import os
 import time
 from collections.abc import Sequence
@@ -9,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from paceline.vllm_adapter.page_copies import BUFFER_BYTES, REPORT, CopierState, Transfer
 from paceline.vllm_adapter.step_inputs import NO_DRAFT, PlacedDraft, StepDrafts
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
@@ -36,35 +38,38 @@ class PendingOutput(Future[Any]):
         self.ready_at_s = ready_at_s
 
     def result(self, timeout: float | None = None) -> Any:
-        if (remaining_s := self.ready_at_s - time.monotonic()) > 0:
-            time.sleep(remaining_s)
+        sleep_until(self.ready_at_s)
         return self._output
 
 
 class _TimedCopier:
-    """Stands in for ``PageCopier``. Only its copy between the staging file and pinned memory is real."""
+    """Stands in for ``PageCopier``. Like that, it runs one transfer at a time, and the host copies nothing."""
 
-    def __init__(self, queue: StepQueue, page_bytes: int, staging_path: str, pipe_path: str) -> None:
+    def __init__(self, queue: StepQueue, arena_path: str, pipe_paths: Sequence[str], max_block_bytes: int) -> None:
         self._queue = queue
-        self._page_bytes = page_bytes
-        self._staging = np.asarray(np.memmap(staging_path, np.uint8, "r+"))
-        self._pinned = np.zeros_like(self._staging)
-        self._pipe = os.open(pipe_path, os.O_WRONLY)
+        self._buffer_bytes = max(BUFFER_BYTES, max_block_bytes)
+        with open(arena_path, "r+b") as arena:  # pinning allocates all of it
+            self._arena = mmap.mmap(arena.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE)
+        self._pipe = os.open(pipe_paths[0], os.O_WRONLY)
         self._thread = ThreadPoolExecutor(1)
 
-    def start(self, groups: Sequence[Any], *, to_device: bool) -> None:
-        num_bytes = self._page_bytes * sum(len(group.page_ids) for group in groups)
-        compute_for(COPY_LAUNCH_S)
-        gathered_s = self._queue.submit(time.monotonic(), num_bytes / GATHER_BYTES_PER_S)
-        self._thread.submit(self._run, num_bytes, gathered_s + num_bytes / COPY_BYTES_PER_S, to_device=to_device)
+    def start(self, transfers: Sequence[Transfer]) -> None:
+        for transfer in transfers:
+            num_bytes = sum(size for blocks in transfer.groups.values() for block in blocks for _, size in block.parts)
+            launched_s = self._queue.submit(time.monotonic(), 0.0)
+            self._queue.submit(launched_s, num_bytes / GATHER_BYTES_PER_S)  # later steps share the device with it
+            self._thread.submit(self._run, num_bytes, launched_s)
 
-    def _run(self, num_bytes: int, done_s: float, *, to_device: bool) -> None:
-        if to_device:
-            self._pinned[:num_bytes] = self._staging[:num_bytes]
-        time.sleep(max(0.0, done_s - time.monotonic()))
-        if not to_device:
-            self._staging[:num_bytes] = self._pinned[:num_bytes]
-        os.write(self._pipe, b"+")
+    def _run(self, num_bytes: int, launched_s: float) -> None:
+        sleep_until(launched_s)
+        started_s = time.monotonic()
+        stream = StepQueue()
+        for start in range(0, num_bytes, self._buffer_bytes):
+            compute_for(COPY_LAUNCH_S)
+            size = min(self._buffer_bytes, num_bytes - start)
+            stream.submit(time.monotonic(), size / COPY_BYTES_PER_S + size / GATHER_BYTES_PER_S)
+        sleep_until(stream.submit(time.monotonic(), 0.0))
+        os.write(self._pipe, REPORT.pack(time.monotonic() - started_s))
 
 
 class TimedExecutor(UniProcExecutor):
@@ -86,11 +91,10 @@ class TimedExecutor(UniProcExecutor):
             schedule = self.speculative_config.num_speculative_tokens_per_batch_size
             return [{width: largest for _, largest, width in schedule}]
         if method == "connect_copier":
-            [layout] = self.driver_worker.copier.layouts
-            self._copier = _TimedCopier(self._queue, layout.num_bytes, *kwargs["args"])
-            return [""]
+            self._copier = _TimedCopier(self._queue, *kwargs["args"])
+            return [CopierState(is_pinned=True)]
         if method == "copy_pages":
-            self._copier.start(*kwargs["args"], **kwargs["kwargs"])
+            self._copier.start(*kwargs["args"])
             return PendingOutput(None)
         return super().collective_rpc(method, *args, **kwargs)
 
@@ -157,6 +161,11 @@ def _verify(text: HashedText, draft: PlacedDraft, width: int, vocab_size: int) -
     if draft.paths and (drafts := draft.after(text.tokens, vocab_size)[1]):
         return text.verify(drafts[:width])
     return text.verify_head(min(width, draft.num_head_drafts))
+
+
+def sleep_until(time_s: float) -> None:
+    if (remaining_s := time_s - time.monotonic()) > 0:
+        time.sleep(remaining_s)
 
 
 def compute_for(cpu_s: float) -> None:
