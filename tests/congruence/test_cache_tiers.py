@@ -5,7 +5,8 @@ from pathlib import Path
 
 from paceline.cli.operations.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
 from paceline.config.verifier import CacheConfig, TargetEngineConfig, VerifierConfig
-from paceline.prefix_cache.blocks import KEY_BYTES, seal
+from paceline.prefix_cache.blocks import KEY_BYTES
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.segment_folder import METADATA_FILE
 from paceline.prefix_cache.store import Store
 from paceline.verifier.assembly import build_cache_tiers
@@ -48,7 +49,7 @@ async def test_all_folders_are_used_and_blocks_expire_on_disk_and_in_redis(tmp_p
         try:
             for store in (tier._store for tier in tiers.tiers):
                 for key in keys:
-                    await until(partial(store.put, key, seal(key, [b"state"]), None), "a block to be stored")
+                    await until(partial(is_stored, store, Record.of(key, b"state")), "a block to be stored")
                 await until(partial(all_expired, store, keys), "all blocks to expire")
         finally:
             await tiers.close()
@@ -56,4 +57,8 @@ async def test_all_folders_are_used_and_blocks_expire_on_disk_and_in_redis(tmp_p
 
 
 async def all_expired(store: Store, keys: list[bytes]) -> bool:
-    return not any(await store.fetch(keys))
+    return not any(await store.fetch([Record(key, len(b"state")) for key in keys]))
+
+
+async def is_stored(store: Store, record: Record) -> bool:
+    return all(await store.put([record]))

@@ -1,9 +1,12 @@
 """KV blocks loaded from another engine give bitwise the same logits and context features as recomputing them."""
 
+from itertools import batched
+
 import pytest
 import torch
 from paceline.engine.kv_cache.blocks import Blocks
 from paceline.engine.kv_cache.pages import KvRequest
+from paceline.engine.kv_cache.prefix import hash_prompt, make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
 from paceline.engine.torch_engine import TorchEngine
@@ -34,24 +37,25 @@ def test_loaded_kv_blocks_match_recomputation(name: str) -> None:
     assert admit(source, "s", TOKENS) == 0
     expected = source.forward(plan(greedy_slice("s", 0, TOKENS)))
     source.publish("s", TOKENS, LENGTH)
+    assert source_blocks.take_new("s") == (NUM_BLOCK_TOKENS, ())
+    page_hashes = hash_prompt(make_salt(source_blocks.numerics_class, "", page=PAGE), TOKENS[:NUM_BLOCK_TOKENS], PAGE)
+    blocks = list(batched(page_hashes, PAGES_PER_BLOCK, strict=True))
     stored = {}
-    for block, pages, _ in source_blocks.take_new_blocks("s"):
-        for segment, size in source_blocks.segments.items():
-            data = bytearray(size)
-            source_blocks.read(pages, segment, memoryview(data))
-            stored[block.prefix_hash, segment] = bytes(data)
+    for index, block in enumerate(blocks):
+        pages, segments = source_blocks.find_resident(block)
+        for segment in segments:
+            stored[index, segment] = memoryview(bytearray(source_blocks.segments[segment]))
+            source_blocks.read(pages, segment, stored[index, segment])
 
     assert admit(destination, "before", TOKENS[: NUM_RESIDENT_TOKENS + 1]) == 0  # this prefix ends inside a block
     destination.forward(plan(greedy_slice("before", 0, TOKENS[: NUM_RESIDENT_TOKENS + 1])))
     destination.publish("before", TOKENS, NUM_RESIDENT_TOKENS)
-    page_hashes = destination_blocks.page_hashes("", TOKENS)
     num_resident = destination_blocks.count_resident(page_hashes)
     pending = destination_blocks.begin_load(page_hashes, num_resident)
     assert pending is not None
-    blocks = destination_blocks.split(page_hashes)
     for index in range(num_resident, len(blocks)):
         for segment in destination_blocks.segments:
-            destination_blocks.write(pending, index, segment, memoryview(stored[blocks[index].prefix_hash, segment]))
+            destination_blocks.write(pending, index, segment, stored[index, segment])
     destination_blocks.finish_load(pending, len(blocks))
 
     assert admit(destination, "s", TOKENS) == NUM_BLOCK_TOKENS

@@ -16,14 +16,13 @@ from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.errors import Unsupported
 from paceline.types.messages import Verdict
-from paceline.verifier.native.kv_connector import KvConnector
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 
 from tests.congruence.engine_tiny import VOCAB, random_tokens, tiny_engine
 from tests.congruence.hybrids import config_of, hybrid_model, save
 from tests.unit.prefix_cache.test_cache_tiers import DictStore
-from tests.unit.verifier.test_verifier_prefixes import CODEC, SLOW, Node
+from tests.unit.verifier.test_verifier_prefixes import serve
 from tests.unit.verifier.verifier_kit import opening, task
 from tests.waiting import bounded
 
@@ -38,22 +37,10 @@ def node(family, store, write=WritePolicy.THROUGH, **options):
 @asynccontextmanager
 async def serving(engine, store, write=WritePolicy.THROUGH, memory_bytes=64 << 20):
     """A verifier with its own memory tier, above a store that others may share."""
-    limits = VerifierLimits(step_tokens=STEP_TOKENS)
-    verifier = NativeVerifier(
-        engine, engine.info, limits=limits, incarnation="inc-1", detokenizer=CODEC.detokenizer, cost_curve=SLOW
-    )
-    thread, woken = ComputeThread("test"), asyncio.Event()
     tiers = TieredCache(MemoryTier(memory_bytes), {"store": store}, write=write)
-    connector = KvConnector(verifier, engine.blocks, thread, tiers, wake=woken.set)
-    background = asyncio.create_task(connector.run())
-    try:
-        yield Node(engine, verifier, connector, thread, woken)
-        await thread.run(lambda: None)
-        await tiers.wait_for_writes()
-    finally:
-        background.cancel()
-        connector.close()
-        thread.close()
+    with serve(engine, tiers, VerifierLimits(step_tokens=STEP_TOKENS)) as served:
+        yield served
+        await bounded(served.connector._saver.wait_until_stored())
 
 
 class Request:
@@ -71,7 +58,7 @@ class Request:
         tokens = (*self.source.tokens[: self.source.prompt_len], *self.output)
         self.source = replace(self.source, tokens=tokens, lease_epoch=self.source.lease_epoch + 1)
         assert served.verifier.open(self.source, 0.0)
-        served.connector.start_load(self.source)
+        served.connector.on_open(self.source)
         self.submit(served)
 
     def submit(self, served):
@@ -97,8 +84,7 @@ async def run(served, requests, max_steps=10**9):
         for piece in plan.slices:
             request = running[piece.session_id]
             request.cached = piece.start if request.cached is None else request.cached
-        outputs = served.verifier.complete(plan, await served.thread.run(partial(served.engine.step, plan)), 0.0)
-        served.connector.save_new_blocks(plan)
+        outputs = await served.step(plan)
         preemptions = served.verifier.report(plan, 0.0).preemptions
         for result in outputs.results:
             request, verdict = running[result.fence.session_id], result.outcome

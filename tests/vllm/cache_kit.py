@@ -19,7 +19,9 @@ from paceline.types.messages import Verdict
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier.assembly import LoadedRoundEngine, build_target_tiers, build_verifier
+from paceline.verifier.ledger import SessionLedger
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
+from paceline.verifier.tiers.chain import Chain
 from paceline.vllm_adapter import loading
 
 from tests.redis_servers import redis_client, run_command
@@ -68,7 +70,7 @@ def start_target(folder, config, *args):
 
 @contextmanager
 def start_saved(folder, model, *args):
-    settings = verifier_config(folder, *ARGS, *args, cache=CacheConfig(folder="unused"))
+    settings = verifier_config(folder, *ARGS, *args)
     with closing(loading.start(settings, LocalModel(folder, "tiny"))) as engine:
         engine.prices = StepPrices(StepProfile(((1, PATIENCE_S),)))  # so that loading always beats computing
         yield Target(engine, model, folder)
@@ -98,7 +100,7 @@ class Client:
     tiers: object = None
 
     def chain(self, source):
-        chain = self.service._executor._kv_connector._new_chain(source)
+        chain = Chain(self.service._executor._kv_connector._engine.layout, SessionLedger(source))
         chain.update()
         return chain
 
@@ -138,6 +140,9 @@ class Client:
         while not (tiers := (await bounded(stream.read())).cache) or any(tier.trouble for tier in tiers):
             pass
         stream.cancel()
+
+    async def has_stored(self, keys):
+        return len(await self.tiers.tiers[0].find(keys)) == len(keys)
 
     async def until_written(self, tier, num_blocks):
         counters = self.tiers.counters

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import grpc
 import pytest
-from paceline.prefix_cache.blocks import HEADER_BYTES, KEY_BYTES, seal
+from paceline.prefix_cache.blocks import HEADER_BYTES, KEY_BYTES
+from paceline.prefix_cache.record import Record
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 
@@ -79,7 +80,7 @@ async def test_a_verifier_in_another_process_loads_the_prefix_from_redis(target,
 
 async def test_wrong_bytes_under_a_valid_checksum_would_change_the_tokens(target, redis, stored):
     source, expected = stored
-    await rewrite_records(redis.url, lambda key, record: b"".join(seal(key, [bytes(len(record) - HEADER_BYTES)])))
+    await rewrite_records(redis.url, lambda key, record: bytes(Record.of(key, bytes(len(record) - HEADER_BYTES)).data))
     async with new_verifier(target, redis=redis.url) as second:
         tokens, cached = await second.generate(source, expected)
     assert cached == 3 * BLOCK
@@ -101,7 +102,7 @@ async def test_a_corrupt_record_is_recomputed_and_replaced(target, redis, stored
 
 def keys_of(client, source):
     chain = client.chain(source)
-    return [link.key for block in chain.full_blocks(0, chain.end) for link in block.keys]
+    return [link.key for block in chain.full_blocks(0, chain.end) for link in block.links]
 
 
 async def test_a_stopped_redis_costs_only_the_hit(target, redis, stored):
@@ -121,7 +122,11 @@ async def test_a_hot_prefix_returns_to_a_redis_that_restarted_empty(target):
         await verifier.until_written("redis", 3)
         await redis.stop()
         await redis.start()
-        await until(lambda: verifier.tiers.tiers[0]._store.put(bytes(KEY_BYTES), (b"back",), None), "a reconnection")
+
+        async def is_back():
+            return all(await verifier.tiers.tiers[0]._store.put([Record.of(bytes(KEY_BYTES), b"back")]))
+
+        await until(is_back, "a reconnection")
         assert await verifier.generate(replace(source, session_id="again"), expected) == (expected, 3 * BLOCK)
         await verifier.until_written("redis", 6)
         assert len(await stored_records(redis.url)) == 1 + 3
@@ -151,12 +156,12 @@ async def test_by_default_a_short_prompt_is_copied_to_the_folder_only_on_its_sec
     cache = {"folder": str(tmp_path), "write": "selective", "memory_bytes": 2 << 20}  # holds one block of the three
     async with new_verifier(target, **cache) as first:
         assert await first.generate(source, expected) == (expected, 0)
-        assert first.tiers.counters()["memory"]["kept"] == 0
+        assert first.tiers.counters()["folder"]["written"] == 0
         assert await first.generate(replace(source, session_id="again"), expected) == (expected, 3 * BLOCK)
         await first.until_written("folder", 3)
     source, expected = target.request()
     async with new_verifier(target, **cache) as second:
-        await until(lambda: second.tiers.tiers[0].match_prefix(keys_of(second, source)[-1:]), "the folder's scan")
+        await until(lambda: second.has_stored(keys_of(second, source)), "the folder's scan")
         assert await second.generate(source, expected) == (expected, 3 * BLOCK)
 
 

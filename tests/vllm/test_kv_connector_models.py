@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 import transformers
 from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX
-from paceline.verifier.delegating.tiers.chain import keys_of
+from paceline.verifier.tiers.chain import links_of
 
 from tests.redis_servers import redis_server
 from tests.unit.verifier.verifier_kit import opening
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is dep
 
 PAGE = 32
 WINDOWS = {"layer_types": ["sliding_attention", "sliding_attention", "full_attention"], "sliding_window": 40}
-DEFAULTS = {"write": "selective", "memory_bytes": 1 << 20}  # as on a GPU, the memory tier is the smaller cache
+DEFAULTS = {"write": "selective", "memory_bytes": 1 << 20}  # so that most blocks are written from the engine
 
 
 def save_windows(root):
@@ -116,7 +116,7 @@ async def test_a_corrupt_block_is_recomputed_and_replaced(conversation, redis):
     async with new_verifier(conversation.target, redis=redis.url) as second:
         chain = second.chain(conversation.next_turn)
         end = chain.align(conversation.num_computed)
-        key = [*chain.full_blocks(0, end), *chain.checkpoint(end)][-1].keys[-1].key
+        key = [*chain.full_blocks(0, end), *chain.checkpoint(end)][-1].last_key
         name = RECORD_PREFIX + key[:KEY_DIGEST_BYTES]
         record = conversation.records[name]
         await store_records(redis.url, {name: record[:-1] + bytes([record[-1] ^ 1])})
@@ -136,10 +136,10 @@ class KillsRedis:
     def __getattr__(self, name):
         return getattr(self._store, name)
 
-    async def fetch(self, keys):
-        records = await self._store.fetch(keys)
+    async def fetch(self, records):
+        found = await self._store.fetch(records)
         await self._redis.stop()
-        return records
+        return found
 
 
 async def test_redis_may_die_during_a_load(conversation, redis):
@@ -168,12 +168,8 @@ async def test_the_end_of_a_closed_response_is_stored_too(conversation):
             source = opening(tokens=[*source.tokens, *tokens_of(verdicts), 5], max_tokens=1)
             await first.rounds(replace(opening(tokens=[1], max_tokens=1), lease_epoch=2))  # closes the first
             chain = first.chain(source)
-            keys = [link.key for link in keys_of([*chain.full_blocks(0, end), *chain.checkpoint(end)])]
-
-            async def are_stored():
-                return all(await first.tiers.tiers[0].contains(keys))
-
-            await until(are_stored)
+            keys = [link.key for link in links_of([*chain.full_blocks(0, end), *chain.checkpoint(end)])]
+            await until(lambda: first.has_stored(keys))
         async with new_verifier(conversation.target, redis=redis.url) as second:
             assert (await second.rounds(source))[0].cached == end
 

@@ -12,10 +12,10 @@ import pytest
 from paceline.config.verifier import CacheConfig
 from paceline.engine import numerics
 from paceline.engine.loader.resolver import LocalModel
-from paceline.prefix_cache.blocks import HEADER_BYTES
 from paceline.speculation.step_shape import StepPrices, StepProfile
 from paceline.types.images import ImageSpan
 from paceline.v1.verifier_pb2 import ImageChunk
+from paceline.verifier.tiers.engine_cache import BlockRecords
 from paceline.vllm_adapter import loading
 from transformers import AutoModelForCausalLM
 
@@ -34,17 +34,20 @@ pytestmark = [
 async def values_of_full_blocks(verifier, source, end):
     """A few tokens would not reveal every change of layout, and none in a head's pages."""
     chain = verifier.chain(source)
-    records = await verifier.service._executor._kv_connector._copies.read(chain, chain.full_blocks(0, end))
-    return np.concatenate([np.frombuffer(record[HEADER_BYTES:], np.float32) for record in records])
+    allocate = verifier.tiers.memory.allocate
+    blocks = [BlockRecords(keyed.block, list(map(allocate, keyed.links))) for keyed in chain.full_blocks(0, end)]
+    copied = await verifier.service._executor._kv_connector._engine.new_prefix(chain).read(blocks)
+    assert copied.num_blocks == len(blocks)
+    return np.concatenate([np.frombuffer(record.payload, np.float32) for _, records in blocks for record in records])
 
 
 @pytest.mark.quick
-async def test_a_request_continues_from_the_folder_that_the_release_wrote(tmp_path):
+async def test_a_request_continues_from_the_folder_that_the_release_wrote(tmp_path, monkeypatch):
+    monkeypatch.setattr(numerics, "numerics_class", lambda _: "class-a")  # the real one depends on the machine
     shutil.unpack_archive(ROOT / "tests/compat/formats/7b9ca38/vllm.zip", tmp_path)
     folder = tmp_path / "model"
-    settings = verifier_config(folder, *ARGS, cache=CacheConfig(folder="unused"))
+    settings = verifier_config(folder, *ARGS)
     with closing(loading.start(settings, LocalModel(folder, "tiny"))) as engine:
-        engine.info = replace(engine.info, numerics_class="class-a")  # the real one depends on the machine
         engine.prices = StepPrices(StepProfile(((1, PATIENCE_S),)))  # so that loading always beats computing
         target = Target(engine, AutoModelForCausalLM.from_pretrained(folder), folder)
         source, expected = target.request(2, max_tokens=6, temperature=0)

@@ -163,7 +163,7 @@ def start(
             engine.images,
             numerics_class=numerics.prefix_class(engine.info),
             memory_bytes=config.cache.memory_bytes,
-            progress=progress or log.info,
+            progress=progress or (lambda line: None),
         )
     return engine
 

@@ -3,6 +3,7 @@
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.pages import KvRequest
+from paceline.engine.kv_cache.prefix import hash_prompt, make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.types.params import SamplingParams
 
@@ -24,21 +25,23 @@ def compute(into: FakeEngine, name: str, tokens: tuple[int, ...] = TOKENS) -> tu
     return reused, result.samples[0][0]
 
 
+def page_hashes(of: FakeEngine, tenant: str) -> tuple[bytes, ...]:
+    return hash_prompt(make_salt(of.blocks.numerics_class, tenant, page=PAGE), TOKENS[: 4 * PAGE], PAGE)
+
+
 def copy_blocks(source: FakeEngine, to: FakeEngine, max_blocks: int = 100) -> int:
     """Copy the blocks of TOKENS and return how many were copied."""
-    kept = {}
-    for block, pages, _ in source.blocks.take_new_blocks("s"):
-        data = bytearray(source.blocks.segments[""])
-        source.blocks.read(pages, "", memoryview(data))
-        kept[block.prefix_hash] = bytes(data)
-    hashes = to.blocks.page_hashes("tenant", TOKENS)
+    hashes, size = page_hashes(to, "tenant"), source.blocks.pages
     num_resident = to.blocks.count_resident(hashes)
     pending = to.blocks.begin_load(hashes, num_resident)
     if pending is None:
         return 0
-    loaded = to.blocks.split(hashes)[num_resident : num_resident + max_blocks]
-    for number, block in enumerate(loaded, num_resident):
-        to.blocks.write(pending, number, "", memoryview(kept[block.prefix_hash]))
+    loaded = range(num_resident, source.blocks.take_new("s").end // source.blocks.tokens)[:max_blocks]
+    for index in loaded:
+        pages, _ = source.blocks.find_resident(hashes[index * size : (index + 1) * size])
+        data = memoryview(bytearray(source.blocks.segments[""]))
+        source.blocks.read(pages, "", data)
+        to.blocks.write(pending, index, "", data)
     to.blocks.finish_load(pending, num_resident + len(loaded))
     to.check_integrity()
     return len(loaded)
@@ -50,7 +53,7 @@ def test_loaded_blocks_are_prefix_cache_hits() -> None:
     assert reused == 0
     assert copy_blocks(source, other) == 2
     assert compute(other, "s") == (4 * PAGE, drawn)
-    assert source.blocks.take_new_blocks("s") == [], "each block is reported once"
+    assert source.blocks.take_new("s") is None, "each block is reported once"
 
 
 def test_blocks_that_are_not_loaded_are_computed() -> None:
@@ -78,5 +81,5 @@ def test_a_load_that_does_not_fit_allocates_nothing() -> None:
 def test_blocks_of_another_tenant_are_not_found() -> None:
     source = engine()
     compute(source, "s")
-    assert source.blocks.count_resident(source.blocks.page_hashes("another", TOKENS)) == 0
-    assert source.blocks.count_resident(source.blocks.page_hashes("tenant", TOKENS)) == 2
+    assert source.blocks.count_resident(page_hashes(source, "another")) == 0
+    assert source.blocks.count_resident(page_hashes(source, "tenant")) == 2

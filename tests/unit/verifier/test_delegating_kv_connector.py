@@ -2,31 +2,35 @@
 
 import asyncio
 import time
+from collections import deque
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from tempfile import NamedTemporaryFile
-from types import SimpleNamespace
 from weakref import WeakSet
 
 import numpy as np
 import pytest
-from paceline.engine.kv_cache.block_cache import STAGING_BYTES, Block, BlockLayout, LayerGroup
-from paceline.prefix_cache.blocks import HEADER_BYTES, PIECE_BYTES
+from paceline.engine.kv_cache.block_cache import CacheDescription
+from paceline.engine.kv_cache.block_layout import PIECE_BYTES, Block, BlockLayout, LayerGroup, Part, piece_sizes
+from paceline.prefix_cache.arena import Arena
+from paceline.prefix_cache.blocks import HEADER_BYTES
 from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.record import Link
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.runtime.rpc.trust import OPEN
-from paceline.runtime.threads.compute import ComputeThread
 from paceline.types import wire
 from paceline.types.messages import ResyncReason
 from paceline.types.wire.columns import to_verdicts
 from paceline.v1.verifier_pb2 import VerdictColumns
 from paceline.verifier.delegating.executor import DelegatingExecutor
 from paceline.verifier.delegating.result_loop import ResultLoop
-from paceline.verifier.delegating.tiers.copies import LOAD_BYTES
-from paceline.verifier.delegating.tiers.reuse import MIN_PROMPT_TOKENS, Reuse
 from paceline.verifier.delegating.verifier import DelegatingVerifier
+from paceline.verifier.ledger import SessionLedger
 from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.tiers.chain import Chain
+from paceline.verifier.tiers.engine_cache import BlockRecords
+from paceline.verifier.tiers.loader import WRITE_BYTES
 
 from tests.unit.prefix_cache.test_cache_tiers import DictStore
 from tests.unit.verifier.round_engine_kit import ScriptedRoundEngine, in_thread
@@ -35,11 +39,19 @@ from tests.waiting import PATIENCE_S, bounded, until
 
 PROMPT = (1, 2, 3, 4, 5, 6, 7, 1, 2, 3, 4)  # five blocks and one token
 
+ARENA_BYTES = 512 << 20
 
-PLAIN = BlockLayout((LayerGroup(2, 64),), alignment=2)
-WINDOWED = BlockLayout((LayerGroup(2, 64), LayerGroup(1, 64, reach=3)), alignment=2, lookahead=2)
-RECURRENT = BlockLayout((LayerGroup(2, 64), LayerGroup(2, 2 * PIECE_BYTES + 1, reach=1)), alignment=2, lookahead=1)
-ONLY_WINDOWS = BlockLayout((LayerGroup(2, 64, reach=3),), alignment=2)
+
+def layout_of(*groups, lookahead=0):
+    sizes = [piece_sizes(group.block_bytes) for group in groups]
+    parts = tuple(tuple(Part(f"{i} {j}", size) for j, size in enumerate(own)) for i, own in enumerate(sizes))
+    return BlockLayout(groups, parts, alignment=2, hash_tokens=1, lookahead=lookahead)
+
+
+PLAIN = layout_of(LayerGroup(2, 64))
+WINDOWED = layout_of(LayerGroup(2, 64), LayerGroup(1, 64, reach=3), lookahead=2)
+RECURRENT = layout_of(LayerGroup(2, 64), LayerGroup(2, 2 * PIECE_BYTES + 1, reach=1), lookahead=1)
+ONLY_WINDOWS = layout_of(LayerGroup(2, 64, reach=3))
 
 
 @dataclass
@@ -55,10 +67,13 @@ class Engine(ScriptedRoundEngine):
     num_held: int = 0
     breaks: bool = False  # in the next step that runs a request
     fails_requests: bool = False  # after it has cached their blocks
-    staging = None
+    prefill_token_s: float = PATIENCE_S
+    copies: deque = field(default_factory=deque)  # the number of each that has not been awaited
+    num_launches: int = 0
+    arena = description = None
 
     def cost_curve(self):
-        return ((1, PATIENCE_S),)
+        return ((1, self.prefill_token_s),)
 
     def step(self, wait):
         running = list(self.requests.runnable)
@@ -76,9 +91,17 @@ class Engine(ScriptedRoundEngine):
         self.prefixes.add(prefix := Prefix(self, list(tokens)))
         return prefix
 
+    def start_copies(self):
+        self.num_launches += 1
+
+    def queue_copy(self, num_blocks):
+        self.transfers.append(num_blocks)
+        self.copies.append(len(self.transfers))
+
     def wait_for_copy(self):
-        if len(self.transfers) > self.max_writes:
+        if self.copies.popleft() > self.max_writes:
             raise RuntimeError("out of memory")
+        return 0.0
 
     def checkpoint_requests(self):
         pass
@@ -101,11 +124,12 @@ class Prefix:
     def has(self, blocks):
         return all(self.name(block) in self.engine.blocks for block in blocks)
 
-    def staged(self, blocks):
-        rest = self.engine.staging
+    def in_arena(self, blocks, offsets):
+        """Yield each block with the views of its parts."""
+        offsets = iter(offsets)
         for block in blocks:
-            part, rest = np.split(rest, [self.engine.layout.groups[block.group].block_bytes])
-            yield block, part
+            parts = self.engine.layout.parts[block.group]
+            yield block, [self.engine.arena[next(offsets) :][: part.num_bytes] for part in parts]
 
     def extend(self, tokens):
         self.tokens += tokens
@@ -120,23 +144,29 @@ class Prefix:
     def count_in_use(self, limit):
         return 0
 
-    def read(self, blocks):
-        self.engine.transfers.append(len(blocks))
+    def read(self, blocks, offsets):
         present = list(takewhile(lambda block: self.has([block]), blocks))
-        for block, part in self.staged(present):
-            part[:] = repeated(self.engine.blocks[self.name(block)], len(part))
+        for block, parts in self.in_arena(present, offsets):
+            for index, part in enumerate(parts):
+                part[:] = repeated(self.engine.blocks[self.name(block)] + bytes([index]), len(part))
+        if present:
+            self.engine.queue_copy(len(present))
+            self.engine.num_held += 1
         return len(present)
+
+    def finish_read(self):
+        self.engine.num_held -= 1
 
     def begin_load(self, blocks):
         self.loading, self.written = blocks, []
         self.engine.num_held += 1
-        return True
 
-    def write(self, count):
-        self.engine.transfers.append(count)
-        for block, part in self.staged(self.loading[len(self.written) :][:count]):
-            is_right = np.array_equal(part, repeated(self.name(block), len(part)))
-            self.written.append(self.name(block) if is_right else b"wrong")
+    def write(self, count, offsets):
+        self.engine.queue_copy(count)
+        for block, parts in self.in_arena(self.loading[len(self.written) :][:count], offsets):
+            expected = (repeated(self.name(block) + bytes([index]), len(part)) for index, part in enumerate(parts))
+            self.written.append(self.name(block) if all(map(np.array_equal, parts, expected)) else b"wrong")
+        return count
 
     def finish_load(self, num_written):
         if self.loading is not None:
@@ -157,23 +187,23 @@ class Store(DictStore):
         self.responding = asyncio.Event()
         self.responding.set()
 
-    async def fetch(self, keys):
+    async def fetch(self, records):
         await self.responding.wait()
-        return await super().fetch(keys)
+        return await super().fetch(records)
 
-    async def put(self, key, record, parent):
-        return not self.refuses and await super().put(key, record, parent)
+    async def put(self, records):
+        return [False] * len(records) if self.refuses else await super().put(records)
 
 
 class Rig:
-    def __init__(self, store, engine, remote, write):
+    def __init__(self, store, engine, remote, write, memory_bytes):
         self.engine = engine
         self.results = asyncio.Queue()
-        self.thread = ComputeThread("engine")
-        self.tiers = TieredCache(MemoryTier(1), {"store": store}, write=write)
+        memory = MemoryTier(memory_bytes, Arena.shared(engine.description.arena_path, populate=False))
+        self.tiers = TieredCache(memory, {"store": store}, write=write)
         self.verifier = DelegatingVerifier(engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=Words)
         self.executor = DelegatingExecutor(
-            self.verifier, remote, self.thread, connect=OPEN.channel, tiers=self.tiers, wake=self._wake
+            self.verifier, remote, connect=OPEN.channel, tiers=self.tiers, wake=self._wake
         )
         self.connector = self.executor.runners[-1]
         self.loop = ResultLoop(
@@ -213,18 +243,18 @@ class Rig:
 @contextmanager
 def remote_engine(engine):
     with NamedTemporaryFile() as file:
-        engine.staging = np.asarray(np.memmap(file.name, np.uint8, "w+", shape=(STAGING_BYTES,)))
-        engine.layout = replace(engine.layout, staging_path=file.name)
+        engine.arena = np.asarray(np.memmap(file.name, np.uint8, "w+", shape=(ARENA_BYTES,)))
+        engine.description = CacheDescription(engine.layout, arena_path=file.name)
         with in_thread(engine, engine) as remote:
             yield remote
 
 
 @asynccontextmanager
-async def running(store, engine=None, write=WritePolicy.THROUGH):
+async def running(store, engine=None, write=WritePolicy.THROUGH, memory_bytes=1):
     engine = engine or Engine()
     with remote_engine(engine) as remote:
-        rig = Rig(store, engine, remote, write)
-        tasks = [asyncio.create_task(runner.run()) for runner in (rig.connector, rig.loop)]
+        rig = Rig(store, engine, remote, write, memory_bytes)
+        tasks = [asyncio.create_task(runner.run()) for runner in (*rig.executor.runners, rig.loop)]
         try:
             yield rig
         finally:
@@ -232,7 +262,6 @@ async def running(store, engine=None, write=WritePolicy.THROUGH):
                 background.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             rig.connector.close()
-            rig.thread.close()
 
 
 @pytest.fixture
@@ -270,10 +299,10 @@ async def test_a_salted_session_stores_blocks_of_its_own(store):
 
 
 async def test_a_failed_copy_keeps_the_earlier_blocks_and_resumes_the_session():
-    store, layout, prompt = Store(), BlockLayout((LayerGroup(2, LOAD_BYTES // 2),), 2), PROMPT[:7]
+    store, layout, prompt = Store(), layout_of(LayerGroup(2, WRITE_BYTES // 2)), PROMPT[:7]
     async with running(store, Engine(layout=layout)) as first:
         await first.prefill(opening("s1", prompt))
-        await until(lambda: len(store.records) == 3)
+        await until(lambda: len(store.records) == 3 * len(layout.parts[0]))
     async with running(store, Engine(layout=layout, max_writes=1)) as rig:
         await rig.prefill(opening("s1", prompt))
         assert (rig.engine.loaded, rig.engine.num_held) == (names(prompt)[:2], 0)
@@ -339,42 +368,64 @@ async def test_a_short_prompt_is_stored_on_its_second_use_even_if_the_engine_has
     store = Store()
     async with running(store, write=WritePolicy.SELECTIVE) as rig:
         await rig.finish("first", PROMPT)
-        await until(lambda: rig.connector.saver.recent and rig.connector.saver.recent[0].end)
+        await rig.connector._saver.wait_until_stored()
         assert rig.engine.transfers == []
         rig.engine.blocks.clear()
         await rig.finish("second", PROMPT)
         await until(lambda: len(store.records) == 5)
 
 
-@pytest.mark.parametrize(("reused_of_five", "stays_allowed"), [(0, False), (1, False), (2, True)])
-def test_first_uses_are_stored_while_a_quarter_of_them_get_a_second(reused_of_five, stays_allowed):
-    """All prompts share a first token, which earns only once."""
-    reuse, is_stored = Reuse(alignment=1, allowance_tokens=100), []
-    for number in range(200):
-        chain = SimpleNamespace(
-            prompt_len=MIN_PROMPT_TOKENS, end=11, hash_at=lambda end, number=number: (number * (end > 1), end)
-        )
-        is_stored.append(reuse.record_new(chain, reuse.record_use(chain)))
-        if number % 5 < reused_of_five:
-            assert reuse.record_use(chain) == chain.end
-    assert all(is_stored[:10])
-    assert all(is_stored[-10:]) == stays_allowed
-    assert any(is_stored[-10:]) == bool(reused_of_five)
-
-
-async def test_a_load_waits_until_its_prompt_fits(store):
-    async with running(store) as rig:
-        rig.verifier.info = replace(rig.verifier.info, kv_tokens=len(PROMPT) + 3)
+@pytest.mark.parametrize("memory_bytes", [1, 1 << 20])
+async def test_a_load_waits_until_its_prompt_fits_and_reads_ahead_if_memory_has_room(store, memory_bytes):
+    engine = Engine()
+    engine.info = replace(engine.info, kv_tokens=len(PROMPT) + 3)
+    async with running(store, engine, memory_bytes=memory_bytes) as rig:
         rig.verifier.open(first := opening("first", (7,) * 4), 0.0)
         rig.executor.on_open(first)
-        await until(lambda: rig.connector._room._admitted)
+        await until(lambda: rig.connector._prefilling)
         rig.open(opening("second", PROMPT))
         await until(lambda: rig.verifier.num_waiting_rounds == 1)
+        if memory_bytes > 1:
+            await until(lambda: len(list(rig.tiers.memory.keys())) == 5)
+            store.responding.clear()
         assert rig.engine.loaded == []
         rig.verifier.submit("r1", task(first), 0.0)
         rig.loop.wake()
         assert [(await rig.next_result()).fence.session_id for _ in range(2)] == ["first", "second"]
         assert rig.engine.loaded == names(PROMPT)
+        assert (rig.tiers.counters()["store"]["read"], rig.engine.transfers[0]) == (5, 5)
+
+
+async def test_a_prefix_in_memory_takes_one_copy_and_no_copy_keeps_pages_or_memory():
+    prompt = [1, 2, 3, 4, 5, 6, 7] * 20
+    async with running(Store(), write=WritePolicy.BACK, memory_bytes=1 << 20) as rig:
+        await rig.finish("first", prompt)
+        await rig.connector._saver.wait_until_stored()
+        rig.engine.blocks.clear()
+        await rig.finish("second", prompt)
+        await rig.connector._saver.wait_until_stored()
+        assert (rig.engine.transfers, rig.engine.loaded) == ([69, 69], names(prompt[:-1]))
+        await until(lambda: not rig.engine.num_held)
+        rig.tiers.memory.delete(list(rig.tiers.memory.keys()))
+        assert rig.tiers.memory.allocate(Link(b"all", None, ARENA_BYTES - 4096)) is not None
+
+
+async def test_a_store_that_is_slower_than_the_prefill_is_not_waited_for(store):
+    store.responding.clear()
+    async with running(store, Engine(prefill_token_s=1e-9)) as rig:
+        rig.tiers.tiers[0].speed.record_lookup(1.0)
+        await rig.prefill(opening("s1", PROMPT))
+        assert (rig.engine.loaded, rig.tiers.counters()["store"]["declined"]) == ([], 5)
+
+
+async def test_full_blocks_are_not_loaded_without_a_checkpoint_after_them():
+    store = Store()
+    async with running(store, Engine(layout=RECURRENT)) as first:
+        await first.prefill(opening("s1", PROMPT))
+        await first.connector.flush(PATIENCE_S)
+    async with running(store, Engine(layout=RECURRENT)) as rig:
+        await rig.prefill(opening("s1", (*PROMPT[:7], 7, 7, 7)))
+        assert (rig.engine.loaded, rig.tiers.counters()["store"]["read"]) == ([], 0)
 
 
 @pytest.mark.parametrize("layout", [WINDOWED, RECURRENT, ONLY_WINDOWS], ids=["windows", "states", "only_windows"])
@@ -393,15 +444,28 @@ async def test_a_session_resumes_from_the_last_whole_checkpoint_that_it_shares(l
     assert max(map(len, store.records.values())) <= HEADER_BYTES + PIECE_BYTES
 
 
-def test_the_engine_extends_a_prefix_across_both_sockets_and_forgets_it_with_the_verifier():
+async def test_the_engine_extends_a_prefix_across_both_sockets_and_forgets_it_with_the_verifier():
     engine = Engine(blocks={name: name for name in names(PROMPT)})
-    with remote_engine(engine) as remote:
-        prefix = remote.block_cache.new_prefix("", PROMPT[:4])
-        assert prefix.look_up(4) == (4, 4, 0)
-        prefix.extend(PROMPT[4:8])
-        assert prefix.read([Block(0, 4), Block(0, 8)]) == 2
-        assert bytes(remote.block_cache.staging[64:73]) == names(PROMPT)[3]
-        assert prefix.look_up(8) == (8, 8, 0)
+    async with running(Store(), engine) as rig:
+        cache = rig.connector._engine
+
+        def new_prefix(tokens):
+            chain = Chain(PLAIN, SessionLedger(opening(tokens=tokens)))
+            chain.update()
+            return cache.new_prefix(chain)
+
+        prefix = new_prefix(PROMPT[:5])
+        assert await prefix.look_up() == (4, 4, 0)
+        prefix.chain.ledger.tokens += PROMPT[5:9]
+        prefix.chain.update()
+        blocks = [BlockRecords(Block(0, end), [rig.tiers.memory.allocate(Link(b"", None, 64))]) for end in (4, 8)]
+        assert (await prefix.read(blocks)).num_blocks == 2
+        assert bytes(blocks[1].records[0].payload[:9]) == names(PROMPT)[3]
+        assert await prefix.look_up() == (8, 8, 0)
         del prefix
-        assert remote.block_cache.new_prefix("", PROMPT[:2]).look_up(2) == (2, 2, 0)
-        assert [item.tokens for item in engine.prefixes] == [list(PROMPT[:2])]
+
+        async def is_forgotten():
+            await new_prefix(PROMPT[:3]).look_up()
+            return [item.tokens for item in engine.prefixes] == [list(PROMPT[:3])]
+
+        await until(is_forgotten)

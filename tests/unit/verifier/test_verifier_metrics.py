@@ -1,6 +1,7 @@
 """The verifier's metrics after known steps."""
 
 from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.record import Link, Record
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.types.facts import StepRun
 from paceline.types.messages import StepReport
@@ -19,8 +20,8 @@ def test_metrics_cover_steps_the_kv_cache_and_cache_tiers() -> None:
     run_step(verifier, engine)
     metrics.record_step(StepRun(StepReport(1, 1, 3, 20_000, 0, 2, 7), "m", 0, 1, ()))
     metrics.record_step(StepRun(StepReport(2, 3, 4, 0, 0, 3, 9), "m", 0, 1, (), error="it broke"))
-    tiers.memory.put(b"key", (b"12345",), None)
-    tiers.memory.fetch([b"key", b"another"])
+    tiers.memory.put(Link(bytes(32), None, 5), Record.of(bytes(32), b"12345"))
+    tiers.memory.put(Link(b"orphan", b"unknown", 5), Record.of(bytes(32), b"12345"))
     samples = dict(line.rsplit(" ", 1) for line in metrics.text().splitlines() if line[0] != "#")
     found = {name: float(value) for name, value in samples.items()}
     assert (found["paceline_sessions"], found["paceline_rounds_waiting"]) == (2, 0)
@@ -32,6 +33,6 @@ def test_metrics_cover_steps_the_kv_cache_and_cache_tiers() -> None:
     assert (found["paceline_preemptions_total"], found["paceline_recomputed_tokens_total"]) == (3, 9)
     assert found["paceline_failed_steps_total"] == 1
     records = {
-        name: found[f'paceline_cache_records_total{{event="{name}",tier="memory"}}'] for name in ("hits", "misses")
+        name: found[f'paceline_cache_records_total{{event="{name}",tier="memory"}}'] for name in ("kept", "refused")
     }
-    assert (records, found["paceline_cache_bytes"]) == ({"hits": 1, "misses": 1}, 5)
+    assert (records, found["paceline_cache_bytes"]) == ({"kept": 1, "refused": 1}, 4096)

@@ -1,8 +1,7 @@
 """Clusters that share one Redis reuse each other's KV blocks only if they run the same model."""
 
-import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 import pytest
 from paceline.engine.fake.engine import FakeOptions
@@ -25,14 +24,7 @@ BLOCKS = len(PROMPT) // BLOCK
 async def tiers_on(url: str) -> AsyncIterator[TieredCache]:
     """Build one verifier's cache tiers over a shared Redis."""
     async with redis_client(url) as shards:
-        tiers = TieredCache(MemoryTier(1 << 20), {"redis": RedisBlockStore(shards)}, write=WritePolicy.THROUGH)
-        writing = asyncio.create_task(tiers.run())
-        try:
-            yield tiers
-        finally:
-            writing.cancel()
-            with suppress(asyncio.CancelledError):
-                await writing
+        yield TieredCache(MemoryTier(1 << 20), {"redis": RedisBlockStore(shards)}, write=WritePolicy.THROUGH)
 
 
 async def test_only_verifiers_of_one_model_read_each_others_blocks() -> None:

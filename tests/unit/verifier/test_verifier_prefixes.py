@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 
 import pytest
 import torch
@@ -13,15 +12,18 @@ from paceline.engine.fake.features import HIDDEN_SIZE
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
-from paceline.prefix_cache.blocks import Buffer
 from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.tiers import ChainedKey, TieredCache, WritePolicy
+from paceline.prefix_cache.tiers import TieredCache, WritePolicy
+from paceline.runtime.rpc.trust import OPEN
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.text.codec import TextCodec
 from paceline.types.messages import SessionOpen, Verdict
-from paceline.verifier.native.kv_connector import KvConnector
+from paceline.verifier.native.executor import NativeExecutor
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.tiers.connector import KvConnector
+from paceline.verifier.tiers.reuse import MIN_PROMPT_TOKENS
+from paceline.verifier.verifier import StepOutput
 
 from tests.unit.prefix_cache.test_cache_tiers import DictStore
 from tests.unit.verifier.verifier_kit import opening, task
@@ -39,26 +41,30 @@ class Node:
 
     engine: FakeEngine
     verifier: NativeVerifier
-    connector: KvConnector
+    executor: NativeExecutor
     thread: ComputeThread
     woken: asyncio.Event
 
+    @property
+    def connector(self) -> KvConnector:
+        return self.executor.runners[-1]
+
+    async def step(self, plan: StepPlan) -> StepOutput:
+        return self.executor.complete(plan, await self.thread.run(self.executor.prepare(plan)), 0.0)[0]
+
     async def first_round(self, source: SessionOpen, *, looks: bool = True) -> tuple[int, tuple[int, ...]]:
-        """Return a session's cached token count and first committed tokens. ``looks`` enables the tier lookup."""
+        """Return a session's cached token count and first committed tokens. ``looks`` enables the tiers."""
         self.woken.clear()
         assert self.verifier.open(source, 0.0)
         if looks:
-            self.connector.start_load(source)
+            self.executor.on_open(source)
         assert self.verifier.submit("r1", task(source), 0.0) is None
         reused = None
         while True:
             plan = await self._plan()
             reused = plan.slices[0].start if reused is None else reused
-            result = await self.thread.run(partial(self.engine.step, plan))
-            served = self.verifier.complete(plan, result, 0.0)
-            self.connector.save_new_blocks(plan)
-            if served.results:
-                verdict = served.results[0].outcome
+            if results := (await self.step(plan)).results:
+                verdict = results[0].outcome
                 assert isinstance(verdict, Verdict)
                 await self.thread.run(lambda: None)  # what was copied has been handed on
                 self.engine.check_integrity()
@@ -106,27 +112,25 @@ def projector(fingerprint: str) -> Projector:
 
 
 @contextmanager
-def node(
-    tiers: TieredCache, kv_tokens: int = 1024, *projectors: str, model: FakeOptions | None = None
-) -> Iterator[Node]:
-    kept = [projector(entry) for entry in projectors]
-    engine = FakeEngine(model, kv_tokens=kv_tokens, sleep=None, projectors=kept)
-    thread = ComputeThread("test")
+def serve(engine, tiers: TieredCache, limits: VerifierLimits) -> Iterator[Node]:
+    thread, woken = ComputeThread("test"), asyncio.Event()
     verifier = NativeVerifier(
-        engine,
-        engine.info,
-        limits=VerifierLimits(),
-        incarnation="inc-1",
-        detokenizer=CODEC.detokenizer,
-        cost_curve=SLOW,
+        engine, engine.info, limits=limits, incarnation="inc-1", detokenizer=CODEC.detokenizer, cost_curve=SLOW
     )
-    woken = asyncio.Event()
-    connector = KvConnector(verifier, engine.blocks, thread, tiers, wake=woken.set)
+    executor = NativeExecutor(verifier, engine, thread, connect=OPEN.channel, tiers=tiers, wake=woken.set)
+    served = Node(engine, verifier, executor, thread, woken)
+    background = asyncio.create_task(served.connector.run())
     try:
-        yield Node(engine, verifier, connector, thread, woken)
+        yield served
     finally:
-        connector.close()
+        background.cancel()
+        served.connector.close()
         thread.close()
+
+
+def node(tiers: TieredCache, kv_tokens: int = 1024, *projectors: str, model: FakeOptions | None = None):
+    engine = FakeEngine(model, kv_tokens=kv_tokens, sleep=None, projectors=list(map(projector, projectors)))
+    return serve(engine, tiers, VerifierLimits())
 
 
 async def test_a_session_starts_on_what_another_engine_computed(tiers: TieredCache) -> None:
@@ -168,7 +172,7 @@ async def test_a_shared_prefix_is_loaded_once(tiers: TieredCache) -> None:
         for name in ("s1", "s2", "s3"):
             source = opening(name, PROMPT)
             assert second.verifier.open(source, 0.0)
-            second.connector.start_load(source)
+            second.connector.on_open(source)
         await until(lambda: not second.connector._loads, "all to go on")
         assert tiers.memory.counts.hits == hits + len(PROMPT) // BLOCK
         second.engine.check_integrity()
@@ -180,7 +184,7 @@ async def test_a_session_that_is_opened_again_waits_for_its_own_blocks(tiers: Ti
         _, tokens = await first.first_round(opening(tokens=PROMPT))
         older = opening(tokens=PROMPT)
         assert second.verifier.open(older, 0.0)
-        second.connector.start_load(older)
+        second.connector.on_open(older)
         await asyncio.sleep(0)  # its blocks are on their way
         found = await second.first_round(replace(older, lease_epoch=older.lease_epoch + 1))
         assert found == (len(PROMPT) // BLOCK * BLOCK, tokens)
@@ -190,7 +194,6 @@ async def test_a_session_that_is_opened_again_waits_for_its_own_blocks(tiers: Ti
 async def test_page_changes_during_a_store_lookup_are_safe(meanwhile: str) -> None:
     shelf, prompt = Gate(), 2 * PROMPT
     full = TieredCache(MemoryTier(1 << 20), {"shelf": shelf}, write=WritePolicy.THROUGH)
-    writing = asyncio.create_task(full.run())
     model = FakeOptions(row_ms=1e3)  # as it says, without taking that long
     with node(full, model=model) as first, node(TieredCache(MemoryTier(1), {"shelf": shelf}), model=model) as second:
         _, tokens = await first.first_round(opening(tokens=prompt))
@@ -210,48 +213,44 @@ async def test_page_changes_during_a_store_lookup_are_safe(meanwhile: str) -> No
         assert found == tokens
         assert reused == (0 if meanwhile == "evicted" else len(prompt) // BLOCK * BLOCK)
         second.engine.check_integrity()
-    writing.cancel()
 
 
 async def test_a_replacement_process_loads_the_killed_ones_blocks() -> None:
     shelf = Late()
     before = TieredCache(MemoryTier(1 << 20), {"shelf": shelf}, write=WritePolicy.THROUGH)
-    writing = asyncio.create_task(before.run())
     with node(before) as first:
         _, tokens = await first.first_round(opening(tokens=PROMPT))
         await until(lambda: len(shelf.records) == len(PROMPT) // BLOCK, "all to be written")
-    writing.cancel()
     shelf.num_lookups = 0  # as every new process finds it
     after = TieredCache(MemoryTier(1 << 20), {"shelf": shelf})
-    writing = asyncio.create_task(after.run())
-    await until(lambda: shelf.num_lookups, "the process to have started")
     with node(after) as second:
+        await until(lambda: shelf.num_lookups, "the process to have started")
         resumed = replace(opening(tokens=PROMPT), tokens=(*PROMPT, *tokens))
         assert (await second.first_round(resumed))[0] == len(PROMPT) // BLOCK * BLOCK
-    writing.cancel()
 
 
 async def test_a_cache_that_breaks_costs_neither_request_nor_step() -> None:
-    class Broken(TieredCache):
-        def used(self, links: Sequence[ChainedKey], owner: str) -> None:
+    class Broken(MemoryTier):
+        def use(self, keys):
             raise RuntimeError("a bug")
 
-        def put(self, link: ChainedKey, record: Buffer, owner: str) -> None:
+        def put(self, link, record, owner):
             raise RuntimeError("another bug")
 
-    asyncio.get_running_loop().set_exception_handler(lambda *_: None)
-    with node(Broken(MemoryTier(1 << 20), {})) as broken, node(TieredCache(MemoryTier(1 << 20), {})) as whole:
+    with node(TieredCache(Broken(1 << 20), {})) as broken, node(TieredCache(MemoryTier(1 << 20), {})) as whole:
         source = opening(tokens=PROMPT)
         assert await broken.first_round(source) == await whole.first_round(source)
 
 
-async def test_a_damaged_block_is_computed_again(tiers: TieredCache) -> None:
-    with node(tiers) as first, node(tiers) as second:
-        _, tokens = await first.first_round(opening(tokens=PROMPT))
-        key = list(tiers.memory.keys())[1]
-        tiers.memory.delete([key])
-        tiers.memory.put(key, (b"something else",), None)
-        assert await second.first_round(opening(tokens=PROMPT)) == (BLOCK, tokens)
+async def test_a_damaged_block_is_computed_again_and_replaced() -> None:
+    shelf, source, model = DictStore(), opening(tokens=PROMPT), FakeOptions(row_ms=1e3)
+    for expected in (0, BLOCK, 2 * BLOCK):
+        with node(TieredCache(MemoryTier(1), {"shelf": shelf}, write=WritePolicy.THROUGH), model=model) as fresh:
+            assert (await fresh.first_round(source))[0] == expected
+            await fresh.connector.save_recent_prompts(PATIENCE_S)
+        if not expected:
+            key = list(shelf.records)[1]
+            shelf.records[key] = shelf.records[key][:-4] + b"torn"
 
 
 async def test_a_session_released_while_loading_holds_no_pages(tiers: TieredCache) -> None:
@@ -259,7 +258,7 @@ async def test_a_session_released_while_loading_holds_no_pages(tiers: TieredCach
         await first.first_round(opening(tokens=PROMPT))
         source = opening(tokens=PROMPT)
         assert second.verifier.open(source, 0.0)
-        second.connector.start_load(source)
+        second.connector.on_open(source)
         assert second.verifier.release(source.session_id, 1)
         await until(lambda: not second.connector._loads, "what came to be settled")
         second.engine.check_integrity()
@@ -285,34 +284,46 @@ async def test_missing_features_are_not_saved(tiers: TieredCache) -> None:
         await first.first_round(opening(tokens=PROMPT[: BLOCK + 1]))
         before = set(tiers.memory.keys())
         await other.first_round(opening(tokens=PROMPT))
-        blocks = other.engine.blocks.split(other.engine.blocks.page_hashes("", PROMPT))
-        assert len(set(tiers.memory.keys()) - before) == 2 * (len(blocks) - 1), "of what it computed itself"
+        assert len(set(tiers.memory.keys()) - before) == 2 * (len(PROMPT) // BLOCK - 1), "of what it computed itself"
 
 
 async def test_a_draining_verifier_flushes_unwritten_blocks() -> None:
     shelf, source = DictStore(), opening(tokens=PROMPT)
     mine, theirs = (TieredCache(MemoryTier(1 << 20), {"shelf": shelf}) for _ in range(2))
-    writing = asyncio.create_task(mine.run())
     with node(mine) as leaving, node(theirs) as staying:
         _, tokens = await leaving.first_round(source)
         assert mine.counters()["shelf"]["written"] == 0
         await leaving.connector.flush(PATIENCE_S)
         assert await staying.first_round(source) == (len(PROMPT) // BLOCK * BLOCK, tokens)
-    writing.cancel()
 
 
 @pytest.mark.parametrize("memory_bytes", [1 << 20, 1], ids=["from memory", "from the engine"])
-async def test_a_reused_prefix_is_written_in_full_although_it_exceeds_the_write_queue(memory_bytes: int) -> None:
-    shelf, prompt = DictStore(), 8 * PROMPT
-    with node(TieredCache(MemoryTier(1 << 20), {})) as sample:
-        block_bytes = sum(sample.engine.blocks.segments.values())
-    tiers = TieredCache(MemoryTier(memory_bytes), {"shelf": shelf}, max_queued_bytes=3 * block_bytes)
-    with node(tiers, 2048) as first:
-        saving = asyncio.create_task(first.connector.run())
-        _, tokens = await first.first_round(opening("s1", prompt, max_tokens=1))
-        assert not shelf.records
-        await first.first_round(opening("s2", prompt, max_tokens=1))
-        await until(lambda: len(shelf.records) == (len(prompt) - 1) // BLOCK, "all to be written")
-        saving.cancel()
+@pytest.mark.parametrize(
+    ("write", "is_long", "stored_after"),
+    [("selective", False, 2), ("selective", True, 1), ("through", False, 1), ("back", True, None)],
+)
+async def test_a_write_policy_stores_a_prompt_after_so_many_uses(memory_bytes, write, is_long, stored_after) -> None:
+    shelf, prompt = DictStore(), (8 * PROMPT)[: MIN_PROMPT_TOKENS - (not is_long)]
+    if write == "back" and memory_bytes == 1:
+        stored_after = 1  # it overflows at once
+    num_blocks = (len(prompt) - 1) // BLOCK
+    with node(TieredCache(MemoryTier(memory_bytes), {"shelf": shelf}, write=WritePolicy(write)), 2048) as first:
+        for use in (1, 2):
+            _, tokens = await first.first_round(opening(f"s{use}", prompt, max_tokens=1))
+            await first.connector._saver.wait_until_stored()
+            assert len(shelf.records) == (num_blocks if use >= (stored_after or 3) else 0)
     with node(TieredCache(MemoryTier(1), {"shelf": shelf}), 2048, model=FakeOptions(row_ms=1e3)) as second:
         assert await second.first_round(opening("s3", prompt)) == (len(shelf.records) * BLOCK, tokens)
+
+
+async def test_prompt_tokens_are_counted_by_where_they_came_from() -> None:
+    shelf, prompt, model = DictStore(), 2 * PROMPT, FakeOptions(row_ms=1e3)
+    with node(TieredCache(MemoryTier(1), {"shelf": shelf}, write=WritePolicy.THROUGH)) as first:
+        await first.first_round(opening(tokens=prompt[: 2 * BLOCK + 1]))
+        await until(lambda: len(shelf.records) == 2)
+    tiers = TieredCache(MemoryTier(1 << 20), {"shelf": shelf})
+    with node(tiers, model=model) as second, node(tiers, model=model) as third:
+        await second.first_round(opening("from the store", prompt[: 3 * BLOCK + 1]))
+        await third.first_round(opening("from memory", prompt[: 3 * BLOCK + 2]))
+        await third.first_round(opening("from the engine", prompt[: BLOCK + 3]))
+    assert tiers.prompt_tokens == {"shelf": 2 * BLOCK, "memory": 3 * BLOCK, "engine": BLOCK, "computed": BLOCK + 6}

@@ -9,7 +9,8 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.kv_cache.blocks import Blocks
 from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.tiers import ChainedKey, TieredCache
+from paceline.prefix_cache.record import Link, Record
+from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.worker.service import DRAIN_SESSION_TTL_S
 from paceline.types import wire
 from paceline.types.facts import StepRun
@@ -191,13 +192,13 @@ async def test_cache_tiers_are_reported() -> None:
     async with served() as target:
         description = await target.stub.DescribeCache(pb.DescribeCacheRequest(), timeout=PATIENCE_S)
         assert description == pb.CacheDescription()
-    tiers = TieredCache(MemoryTier(100), {})
-    tiers.put(ChainedKey(b"key", None), b"a record", "ann")
+    tiers = TieredCache(MemoryTier(1 << 20), {})
+    tiers.memory.put(Link(bytes(32), None, 8), Record.of(bytes(32), b"a record"), "ann")
     async with served(MovingEngine(), tiers=tiers) as target:
         description = await target.stub.DescribeCache(pb.DescribeCacheRequest(), timeout=PATIENCE_S)
     assert [tier.name for tier in description.tiers] == ["engine", "memory"]
-    assert (description.tiers[1].counters["kept"], description.tiers[1].counters["bytes"]) == (1, 8)
-    assert list(description.tenants) == [pb.TenantUsage(tenant="ann", bytes=8)]
+    assert (description.tiers[1].counters["kept"], description.tiers[1].counters["bytes"]) == (1, 4096)
+    assert list(description.tenants) == [pb.TenantUsage(tenant="ann", bytes=4096)]
 
 
 async def test_a_draining_verifier_does_not_wait_for_orphaned_sessions() -> None:
