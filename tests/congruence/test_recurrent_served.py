@@ -1,10 +1,8 @@
 """A model with recurrent layers gives the same tokens across drafts, batches, preemption, cache tiers and failover."""
 
-import asyncio
 import random
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from functools import partial
 
 import pytest
 from paceline.config.common import EngineConfig
@@ -13,10 +11,8 @@ from paceline.draft.engines import load_draft_engine
 from paceline.engine.kv_cache.states import StateCapacity
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
-from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.errors import Unsupported
 from paceline.types.messages import Verdict
-from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 
 from tests.congruence.engine_tiny import VOCAB, random_tokens, tiny_engine

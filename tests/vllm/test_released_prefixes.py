@@ -9,7 +9,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from paceline.config.verifier import CacheConfig
 from paceline.engine import numerics
 from paceline.engine.loader.resolver import LocalModel
 from paceline.speculation.step_shape import StepPrices, StepProfile

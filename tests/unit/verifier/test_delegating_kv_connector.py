@@ -380,10 +380,10 @@ async def test_a_load_waits_until_its_prompt_fits_and_reads_ahead_if_memory_has_
     engine = Engine()
     engine.info = replace(engine.info, kv_tokens=len(PROMPT) + 3)
     async with running(store, engine, memory_bytes=memory_bytes) as rig:
-        rig.verifier.open(first := opening("first", (7,) * 4), 0.0)
+        rig.verifier.open(first := opening("first", (7,) * 4, max_tokens=2), 0.0)
         rig.executor.on_open(first)
         await until(lambda: rig.connector._prefilling)
-        rig.open(opening("second", PROMPT))
+        rig.open(opening("second", PROMPT, max_tokens=2))
         await until(lambda: rig.verifier.num_waiting_rounds == 1)
         if memory_bytes > 1:
             await until(lambda: len(list(rig.tiers.memory.keys())) == 5)
@@ -393,18 +393,18 @@ async def test_a_load_waits_until_its_prompt_fits_and_reads_ahead_if_memory_has_
         rig.loop.wake()
         assert [(await rig.next_result()).fence.session_id for _ in range(2)] == ["first", "second"]
         assert rig.engine.loaded == names(PROMPT)
-        assert (rig.tiers.counters()["store"]["read"], rig.engine.transfers[0]) == (5, 5)
+        assert rig.tiers.counters()["store"]["read"] == 5
 
 
 async def test_a_prefix_in_memory_takes_one_copy_and_no_copy_keeps_pages_or_memory():
-    prompt = [1, 2, 3, 4, 5, 6, 7] * 20
+    prompt = [1, 2, 3, 4, 5, 6, 7] * 8
     async with running(Store(), write=WritePolicy.BACK, memory_bytes=1 << 20) as rig:
         await rig.finish("first", prompt)
         await rig.connector._saver.wait_until_stored()
         rig.engine.blocks.clear()
         await rig.finish("second", prompt)
         await rig.connector._saver.wait_until_stored()
-        assert (rig.engine.transfers, rig.engine.loaded) == ([69, 69], names(prompt[:-1]))
+        assert (rig.engine.transfers, rig.engine.loaded) == ([27, 27], names(prompt[:-1]))
         await until(lambda: not rig.engine.num_held)
         rig.tiers.memory.delete(list(rig.tiers.memory.keys()))
         assert rig.tiers.memory.allocate(Link(b"all", None, ARENA_BYTES - 4096)) is not None

@@ -79,7 +79,8 @@ class Waiting:
 
 def full_room():
     room = Room(SimpleNamespace(num_used_kv_tokens=0, waiting_for_room=nullcontext), capacity_tokens=100)
-    assert room.try_admit(running := Waiting("running", 100), Residence(0, 0))
+    running = Waiting("running", 100)
+    assert room.try_admit(running, Residence(0, 0))
     return room, running
 
 

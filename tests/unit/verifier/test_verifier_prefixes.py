@@ -303,7 +303,7 @@ async def test_a_draining_verifier_flushes_unwritten_blocks() -> None:
     [("selective", False, 2), ("selective", True, 1), ("through", False, 1), ("back", True, None)],
 )
 async def test_a_write_policy_stores_a_prompt_after_so_many_uses(memory_bytes, write, is_long, stored_after) -> None:
-    shelf, prompt = DictStore(), (8 * PROMPT)[: MIN_PROMPT_TOKENS - (not is_long)]
+    shelf, prompt = DictStore(), (8 * PROMPT)[: MIN_PROMPT_TOKENS + (1 if is_long else -1)]
     if write == "back" and memory_bytes == 1:
         stored_after = 1  # it overflows at once
     num_blocks = (len(prompt) - 1) // BLOCK
@@ -312,8 +312,9 @@ async def test_a_write_policy_stores_a_prompt_after_so_many_uses(memory_bytes, w
             _, tokens = await first.first_round(opening(f"s{use}", prompt, max_tokens=1))
             await first.connector._saver.wait_until_stored()
             assert len(shelf.records) == (num_blocks if use >= (stored_after or 3) else 0)
+    num_stored = len(shelf.records) * BLOCK
     with node(TieredCache(MemoryTier(1), {"shelf": shelf}), 2048, model=FakeOptions(row_ms=1e3)) as second:
-        assert await second.first_round(opening("s3", prompt)) == (len(shelf.records) * BLOCK, tokens)
+        assert await second.first_round(opening("s3", prompt)) == (num_stored, tokens)
 
 
 async def test_prompt_tokens_are_counted_by_where_they_came_from() -> None:

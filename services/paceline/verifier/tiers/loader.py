@@ -80,7 +80,8 @@ class Loader:
         first_hash = chain.hash_at(outcome.end + chain.layout.alignment)
         has_ended = self._loading[first_hash] = asyncio.Event()
         try:
-            await self._load(prefix, residence, outcome)
+            if not await self._load(prefix, residence, outcome) and chain.layout.has_checkpoints:
+                await self._load(prefix, await prefix.look_up(), outcome)  # an earlier checkpoint may be intact
             for other in prefix.other_layouts() if self._tiers.tiers and outcome.end < chain.end else ():
                 other.chain.update()
                 await self._load(other, await other.look_up(), outcome)
@@ -123,15 +124,16 @@ class Loader:
                     residence = await prefix.look_up()
         return residence
 
-    async def _load(self, target: LoadTarget, residence: Residence, outcome: LoadOutcome) -> None:
+    async def _load(self, target: LoadTarget, residence: Residence, outcome: LoadOutcome) -> bool:
+        """Return False if a block that was to be loaded did not arrive."""
         chain = target.chain
         blocks, found = await self._find(chain, residence)
         if not blocks:
-            return
+            return True
         start, end = residence.num_resumable, max(keyed.block.end for keyed in blocks)
         copy_s = self._pricing.copy_s(sum(block.num_bytes for block in blocks), is_busy=self._is_busy())
         if copy_s > self._pricing.prefill_s(start, end):
-            return
+            return True
         sources: Counter[str] = Counter()  # bytes
         self._before_load()
         target.begin_load([keyed.block for keyed in blocks])
@@ -147,6 +149,7 @@ class Loader:
             for name, num_bytes in sources.items():
                 outcome.tokens[name] += round((end - outcome.end) * num_bytes / sources.total())
             outcome.end = end
+        return num_loaded == len(blocks)
 
     async def _find(self, chain: Chain, residence: Residence) -> tuple[Sequence[KeyedBlock], PrefixMatch]:
         """Return the blocks to load. If the model has checkpoints, they end with one, or they would be of no use."""

@@ -75,8 +75,10 @@ class Saver:
                 self._apply_policy(session)
             elif session.saved_end > max(start, len(chain.ledger.opening.tokens)):
                 self._reuse.record_new(chain, start)
-            blocks = [*chain.full_blocks(start, session.saved_end), *map(chain.checkpoint_block, checkpoints)]
-            self._keep_and_store(session, blocks)
+            full = chain.full_blocks(start, session.saved_end)
+            blocks = [*full, *map(chain.checkpoint_block, checkpoints)]
+            # A selective store gets only the checkpoints that `_save_checkpoints` finds.
+            self._keep_and_store(session, blocks, full if self._tiers.write_policy is WritePolicy.SELECTIVE else blocks)
 
     async def store(self, session: CachedSession) -> None:
         """Write a session to the stores whatever the policy, with its last checkpoint and its prompt's."""
@@ -122,9 +124,12 @@ class Saver:
             if self._engine.reports_checkpoints:  # memory already has those that are worth it
                 self._enqueue(session, blocks, were_kept=True)
             else:
-                self._keep_and_store(session, blocks)
+                self._keep_and_store(session, blocks, blocks)
 
-    def _keep_and_store(self, session: CachedSession, blocks: Sequence[KeyedBlock]) -> None:
+    def _keep_and_store(
+        self, session: CachedSession, blocks: Sequence[KeyedBlock], to_store: Sequence[KeyedBlock]
+    ) -> None:
+        """Copy blocks to the memory tier, and then offer some of them to the stores."""
         memory = self._tiers.memory
         missing = [block for block in blocks if block.last_key not in memory]
         reserved = []
@@ -132,7 +137,7 @@ class Saver:
             if (records := self._reserve(block, session.prefix.chain.tenant)) is None:
                 break
             reserved.append(BlockRecords(block.block, records))
-        enqueue = partial(self._enqueue, session, blocks, were_kept=len(reserved) == len(missing))
+        enqueue = partial(self._enqueue, session, to_store, were_kept=len(reserved) == len(missing))
         if not reserved:
             enqueue()
             return

@@ -1,11 +1,10 @@
 """Writes sessions' blocks to one store at that store's pace: from memory, or else from the engine."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.tier import Tier
 from paceline.verifier.tiers.chain import KeyedBlock, batches, links_of
 from paceline.verifier.tiers.engine_cache import BlockRecords, EnginePrefix
@@ -46,25 +45,36 @@ class Writer:
             self.is_idle.set()
 
     async def write(self, prefix: EnginePrefix, blocks: Sequence[KeyedBlock]) -> None:
-        """Write those that the store lacks, up to the first full block that is lost."""
+        """Write those that the store lacks: the full blocks up to the first that is lost, and then the checkpoints."""
+        groups = prefix.chain.layout.groups
         with losing_only_hits():
             await self._tier.check([link.key for link in links_of(blocks)])
-            for batch in batches(list(filter(self._is_wanted, blocks)), READ_BYTES):
-                for is_in_memory, run in groupby(filter(self._is_wanted, batch), self._is_in_memory):
-                    if not await self._write_run(prefix, list(run), is_in_memory=is_in_memory):
-                        return
+            for run in self._runs([keyed for keyed in blocks if not groups[keyed.block.group].reach]):
+                if not await self._write_run(prefix, run):
+                    break
+            for run in self._runs([keyed for keyed in blocks if groups[keyed.block.group].reach]):
+                await self._write_run(prefix, run)
 
-    async def _write_run(self, prefix: EnginePrefix, blocks: Sequence[KeyedBlock], *, is_in_memory: bool) -> bool:
-        """Return whether the blocks after these can still be of use."""
-        take = (lambda link: self._memory.get(link.key)) if is_in_memory else self._memory.allocate
-        held = {link.key: record for link in links_of(blocks) if (record := take(link)) is not None}
-        if not is_in_memory and len(held) == len(links_of(blocks)):
+    def _runs(self, blocks: Sequence[KeyedBlock]) -> Iterator[list[KeyedBlock]]:
+        """Yield the blocks that are still wanted, in runs that are either all in memory or not at all."""
+        for batch in batches(list(filter(self._is_wanted, blocks)), READ_BYTES):
+            for _, run in groupby(filter(self._is_wanted, batch), self._is_in_memory):
+                yield list(run)
+
+    async def _write_run(self, prefix: EnginePrefix, blocks: Sequence[KeyedBlock]) -> bool:
+        """Return whether none of them was lost."""
+        links = links_of(blocks)
+        if all(map(self._is_in_memory, blocks)):
+            held = {link.key: self._memory.get(link.key) for link in links}
+        else:
+            held = {link.key: self._memory.allocate(link) for link in links}
+            if None in held.values():
+                return False
             await prefix.read([BlockRecords(block.block, [held[link.key] for link in block.links]) for block in blocks])
-        filled: dict[bytes, Record] = {key: record for key, record in held.items() if record.is_filled}
+        filled = {key: record for key, record in held.items() if record is not None and record.is_filled}
         for batch in batches(blocks, WRITE_BYTES):
             await self._tier.write([filled[link.key] for link in links_of(batch) if link.key in filled])
-        groups = prefix.chain.layout.groups
-        return all(block.last_key in filled or groups[block.block.group].reach for block in blocks)
+        return all(block.last_key in filled for block in blocks)
 
     def _is_wanted(self, block: KeyedBlock) -> bool:
         return any(
