@@ -13,10 +13,13 @@ import random
 import sys
 import time
 from contextlib import suppress
+from itertools import compress
 from pathlib import Path
 
-from paceline.prefix_cache.blocks import CorruptRecordError, Record, seal, unseal
+from paceline.prefix_cache.arena import Arena
+from paceline.prefix_cache.blocks import CorruptRecordError
 from paceline.prefix_cache.disk_store import DiskStore
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.segment_folder import SegmentFolder
 
 from bench.lib.progress import track
@@ -25,17 +28,28 @@ RECORD_BYTES = 4 << 20
 FETCH_BATCH = 8
 DISK_TIMEOUT_S = 600.0  # long enough for any disk
 PAYLOAD = random.Random(0).randbytes(RECORD_BYTES)  # noqa: S311  # incompressible data
+ARENA = Arena.private(0)
 
 
 def make_key(number: int) -> bytes:
     return hashlib.sha256(str(number).encode()).digest()
 
 
+def allocate_record(number: int) -> Record:
+    record = ARENA.allocate(make_key(number), RECORD_BYTES)
+    assert record is not None, "only a few records exist at a time"
+    return record
+
+
 def make_record(number: int) -> Record:
     """Return ``PAYLOAD`` rotated by ``number`` bytes, so that every record differs."""
     payload = memoryview(PAYLOAD)
     start = number % RECORD_BYTES
-    return seal(make_key(number), (payload[start:], payload[:start]))
+    record = allocate_record(number)
+    record.payload[: RECORD_BYTES - start] = payload[start:]
+    record.payload[RECORD_BYTES - start :] = payload[:start]
+    record.seal()
+    return record
 
 
 def report(**figures: float) -> None:
@@ -51,7 +65,7 @@ async def write(path: Path, budget_bytes: int) -> None:
     _, store = open_store(path, budget_bytes)
     num_written = 0
     cpu_started = time.process_time()
-    while await store.put(make_key(num_written), make_record(num_written), None):
+    while all(await store.put([make_record(num_written)])):
         num_written += 1
         report(written=num_written, cpu_s=time.process_time() - cpu_started)
     raise SystemExit(f"the store refused record {num_written}")
@@ -82,10 +96,11 @@ async def count_intact(store: DiskStore, num_records: int) -> int:
     """Return how many of the first ``num_records`` records can be read and have a valid checksum."""
     num_intact = 0
     for first in track(range(0, num_records, FETCH_BATCH), "batches verified"):
-        keys = [make_key(number) for number in range(first, min(first + FETCH_BATCH, num_records))]
-        for key, record in zip(keys, await store.fetch(keys), strict=True):
+        records = [allocate_record(number) for number in range(first, min(first + FETCH_BATCH, num_records))]
+        for record in compress(records, await store.fetch(records)):
             with suppress(CorruptRecordError):
-                num_intact += record is not None and len(unseal(key, record)) == RECORD_BYTES
+                record.verify()
+                num_intact += 1
     return num_intact
 
 

@@ -1,9 +1,9 @@
 """Measures the throughput of KV block transfers to and from Redis, and the cost of a lookup.
 
-The run starts its own server. One process writes and reads values of 1 and 4 MiB, both raw and sealed (assembled from
-pages and checksummed, as KV blocks are). The timings are interleaved with those of redis-py and of redis-benchmark
-(Debian: redis-tools), all over the same number of connections. Then 512 blocks are looked up: their longest cached
-prefix, and their locations in the index.
+The run starts its own server. One process writes and reads values of 1 and 4 MiB, both raw and sealed (checksummed,
+as KV blocks are). The timings are interleaved with those of redis-py and of redis-benchmark (Debian: redis-tools), all
+over the same number of connections. Then 512 blocks are looked up: their longest cached prefix, and their locations in
+the index.
 
 Bars:
 - Throughput is at least 0.6 of redis-benchmark's, and at least 0.4 with sealing.
@@ -20,7 +20,8 @@ import time
 from collections.abc import Awaitable, Callable
 from itertools import product
 
-from paceline.prefix_cache.blocks import seal, unseal
+from paceline.prefix_cache.arena import Arena
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
 from paceline.prefix_cache.store import RecordLocation
 from paceline.redis_client.client import RedisClient
@@ -34,7 +35,6 @@ from bench.lib.report import benchmark_run
 
 SIZES_MIB = (1, 4)
 BYTES_PER_TIMING = 128 << 20
-PAGES_PER_BLOCK = 16
 CONNECTIONS = 4
 SERVER_BYTES = 1 << 30
 BUDGET_S = 60.0
@@ -76,8 +76,8 @@ async def measure(program: str, repeats: int) -> bool:
         async with Redis.from_pool(pool) as redis_py:
             transfers = {
                 "redis-benchmark": redis_benchmark_transfer(program, server.url),
-                "paceline": raw_transfer(client),
-                "paceline, sealed": sealed_transfer(client),
+                "paceline": store_transfer(client, is_sealed=False),
+                "paceline, sealed": store_transfer(client, is_sealed=True),
                 "redis-py": redis_py_transfer(redis_py),
             }
             met = await check_throughput(transfers, repeats)
@@ -118,38 +118,26 @@ def redis_benchmark_transfer(program: str, url: str) -> Transfer:
     return transfer
 
 
-def raw_transfer(client: RedisClient) -> Transfer:
-    store = RedisBlockStore(client)
+def store_transfer(client: RedisClient, *, is_sealed: bool) -> Transfer:
+    """If ``is_sealed``, checksum each record when it is written, and verify it when it is read."""
+    store, arena = RedisBlockStore(client), Arena.private(0)
+
+    async def transfer_in_turn(is_write: bool, value_bytes: int, count: int) -> None:
+        for _ in range(count):
+            record = arena.allocate(KEY, value_bytes)
+            assert record is not None
+            if is_sealed and is_write:
+                await asyncio.to_thread(record.seal)
+            assert all(await (store.put([record]) if is_write else store.fetch([record])))
+            if is_sealed and not is_write:
+                await asyncio.to_thread(record.verify)
 
     async def transfer(is_write: bool, value_bytes: int, count: int) -> float:
-        record = (os.urandom(value_bytes),)
+        await store.put([Record.of(KEY, os.urandom(value_bytes))])
         started = time.perf_counter()
-        if is_write:
-            assert all(await asyncio.gather(*(store.put(KEY, record, None) for _ in range(count))))
-        else:
-            for _ in range(count // CONNECTIONS):
-                assert None not in await store.fetch([KEY] * CONNECTIONS)
-        return time.perf_counter() - started
-
-    return transfer
-
-
-def sealed_transfer(client: RedisClient) -> Transfer:
-    """Checksum each record when it is written, and verify it when it is read."""
-    store = RedisBlockStore(client)
-
-    async def transfer(is_write: bool, value_bytes: int, count: int) -> float:
-        pages = [os.urandom(value_bytes // PAGES_PER_BLOCK) for _ in range(PAGES_PER_BLOCK)]
-        if not is_write:
-            await store.put(KEY, seal(KEY, pages), None)
-        started = time.perf_counter()
-        for _ in range(count // CONNECTIONS):
-            if is_write:
-                assert all(await asyncio.gather(*(store.put(KEY, seal(KEY, pages), None) for _ in range(CONNECTIONS))))
-            else:
-                for record in await store.fetch([KEY] * CONNECTIONS):
-                    assert record is not None
-                    unseal(KEY, record)
+        await asyncio.gather(
+            *(transfer_in_turn(is_write, value_bytes, count // CONNECTIONS) for _ in range(CONNECTIONS))
+        )
         return time.perf_counter() - started
 
     return transfer
@@ -170,7 +158,7 @@ async def check_lookups(client: RedisClient) -> bool:
     location = RecordLocation(1, 2, 3, 4)
     store = RedisBlockStore(client)
     index = RedisIndex(client)
-    await asyncio.gather(*(store.put(key, seal(key, [b"state"]), None) for key in keys))
+    await store.put([Record.of(key, b"state") for key in keys])
     await index.publish(dict.fromkeys(keys, location))
     met = True
     for name, lookup, expected in (

@@ -143,7 +143,7 @@ def test_only_the_old_demo_gets_that_hint():
 
 def test_segments():
     folder = open_segments()
-    payloads = {frame.key: unseal(frame.key, folder.read(frame.key, place)) for place, frame in folder.frames()}
+    payloads = {frame.key: unseal(frame.key, folder.read(frame.key, place).data) for place, frame in folder.frames()}
     folder.close()
     digests = {key.hex(): hashlib.sha256(payload).hexdigest() for key, payload in payloads.items()}
     assert digests == expected("82cfeeb")["segments"]

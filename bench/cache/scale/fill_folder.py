@@ -1,5 +1,6 @@
 """Fills a segment folder with one write per segment. A test compares the files with those of ``SegmentFolder``."""
 
+import mmap
 import os
 import time
 from contextlib import closing
@@ -7,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paceline.engine.kv_cache.sizes import BLOCK_BYTES
-from paceline.prefix_cache.blocks import HEADER_BYTES, seal
-from paceline.prefix_cache.pool import PAGE_BYTES, BufferPool
-from paceline.prefix_cache.segment_file import Frame, align_to_page, direct_io_flag, open_fd
+from paceline.prefix_cache.blocks import make_header
+from paceline.prefix_cache.record import PAGE_BYTES, Record, footprint
+from paceline.prefix_cache.segment_file import Frame, direct_io_flag, open_fd
 from paceline.prefix_cache.segment_folder import (
     MAX_SEGMENT_BYTES,
     METADATA_FILE,
@@ -21,7 +22,7 @@ from paceline.prefix_cache.segment_folder import (
 from bench.cache.scale.keys import make_keys
 from bench.lib.progress import track
 
-SEGMENT_RECORDS = MAX_SEGMENT_BYTES // align_to_page(Frame.BYTES + HEADER_BYTES + BLOCK_BYTES)
+SEGMENT_RECORDS = MAX_SEGMENT_BYTES // footprint(BLOCK_BYTES)
 """As many as a real segment holds of the smallest blocks."""
 SEGMENT_BYTES = SEGMENT_RECORDS * PAGE_BYTES
 
@@ -43,8 +44,8 @@ class FullFolder:
         return PAGE_BYTES + (self.num_segments + 1) * SEGMENT_BYTES
 
 
-def make_record(key: bytes) -> bytes:
-    return b"".join(seal(key, [key]))
+def make_record(key: bytes) -> Record:
+    return Record.of(key, key)
 
 
 def segment_path(folder: Path, number: int) -> Path:
@@ -57,11 +58,10 @@ def fill_folder(path: Path, num_segments: int, created_at: float | None = None) 
     with closing(SegmentFolder(path, budget_bytes=SEGMENTS_PER_FOLDER * SEGMENT_BYTES)) as folder:
         folder.scan()
     flags = os.O_CREAT | direct_io_flag(path / METADATA_FILE)
-    pages = BufferPool(0).take(SEGMENT_BYTES)
-    pages[:] = bytes(SEGMENT_BYTES)
+    pages = mmap.mmap(-1, SEGMENT_BYTES)  # aligned for direct I/O
     for number in track(range(num_segments), "segments written"):
         for page, key in enumerate(make_keys(range(number * SEGMENT_RECORDS, (number + 1) * SEGMENT_RECORDS))):
-            record = make_record(key)
+            record = make_header(key, key) + key
             framed = Frame(key, len(record), created_at).pack(folder.id) + record
             pages[page * PAGE_BYTES : page * PAGE_BYTES + len(framed)] = framed
         with open_fd(segment_path(path, number + 1), flags) as fd:

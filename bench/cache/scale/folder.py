@@ -6,8 +6,8 @@ from contextlib import closing
 import numpy as np
 import psutil
 from paceline.prefix_cache.disk_store import DiskStore
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.segment_folder import SegmentFolder
-from paceline.prefix_cache.tiers import STORE_BATCH
 
 from bench.cache.scale.fill_folder import SEGMENT_RECORDS, FullFolder, fill_folder, make_record
 from bench.cache.scale.fixtures import Fixtures
@@ -21,8 +21,9 @@ RECOVERY_ROUNDS = 5
 LOOKUP_REPEATS = 300
 WRITE_REPEATS = 40
 LOOKUP_KEYS = 256
+READ_RECORDS = 4
 LOOKUP = f"folder look-up of {LOOKUP_KEYS} blocks"
-READ = f"folder read of {STORE_BATCH} records"
+READ = f"folder read of {READ_RECORDS} records"
 WRITE = f"folder write of {SEGMENT_RECORDS} records, with one eviction"
 EVICTING_WRITE = "the one write among them that lists the folder and evicts"
 
@@ -43,19 +44,20 @@ class FolderProbe(Timings):
         keys = make_keys(self._next_number - 1 - self._rng.integers(self.filled.num_records, size=LOOKUP_KEYS))
         with self.measure(LOOKUP):
             self.num_wrong += LOOKUP_KEYS - sum(await self.store.contains(keys))
+        records = [Record(key, len(key)) for key in keys[:READ_RECORDS]]
         with self.measure(READ):
-            records = await self.store.fetch(keys[:STORE_BATCH])
-        self.num_wrong += sum(record != make_record(key) for key, record in zip(keys, records, strict=False))
+            self.num_wrong += READ_RECORDS - sum(await self.store.fetch(records))
+        self.num_wrong += sum(record.data != make_record(record.key).data for record in records)
 
     async def write_segment(self) -> None:
         keys = make_keys(range(self._next_number, self._next_number + SEGMENT_RECORDS))
         self._next_number += SEGMENT_RECORDS
-        first, *others = ((key, (make_record(key),), None) for key in keys)
+        first, *others = map(make_record, keys)
         with self.measure(WRITE):
             with self.measure(EVICTING_WRITE):
-                self.num_wrong += not await self.store.put(*first)
-            for arguments in others:
-                self.num_wrong += not await self.store.put(*arguments)
+                self.num_wrong += not all(await self.store.put([first]))
+            for record in others:
+                self.num_wrong += not all(await self.store.put([record]))
         self.num_wrong += abs(len(self.folder.locations) - self.filled.num_records)  # still exactly full
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
-from paceline.prefix_cache.tiers import RETRY_S
+from paceline.prefix_cache.tiers import MAX_PROBE_INTERVAL_S
 from paceline.router.router import Router
 from paceline.runtime.rpc.trust import Trust
 from paceline.types.errors import PacelineError
@@ -35,7 +35,7 @@ PROMPTS = [f"{number:03d} " * 34 for number in range(24)]  # four blocks each
 SAMPLING = SamplingRequest(temperature=0, max_tokens=8, ignore_eos=True)
 NUM_STREAMS = 4
 UNCACHED_EVERY = 5  # these requests have a new cache salt, so their blocks are computed and written
-STEADY_S = 1.25 * RETRY_S  # a tier that was bypassed as slow gets another chance
+STEADY_S = 1.25 * MAX_PROBE_INTERVAL_S  # a tier that was bypassed as slow gets another chance
 VERIFIER = "verifier-0"
 
 Responses = dict[str, list[int]]

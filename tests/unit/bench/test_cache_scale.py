@@ -27,9 +27,9 @@ def test_a_filled_folder_equals_a_written_one_and_is_full(tmp_path: Path) -> Non
     *keys, extra = make_keys(range(filled.num_records + 1))
     with closing(SegmentFolder(written, budget_bytes=filled.budget_bytes, clock=lambda: 1.0)) as folder:
         for key in keys:
-            folder.append(key, (make_record(key),))
+            folder.append(make_record(key))
         assert contents(written) == contents(filled.path)
-        folder.append(extra, (make_record(extra),))
+        folder.append(make_record(extra))
         assert keys[0] not in folder.locations
 
 

@@ -9,7 +9,8 @@ import grpc
 import pytest
 from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
-from paceline.prefix_cache.blocks import make_key, seal
+from paceline.prefix_cache.blocks import make_key
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.segment_folder import SUFFIX, SegmentFolder
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
@@ -29,7 +30,7 @@ def folder(tmp_path: Path) -> Path:
     """A segment folder with one record per key. The first record has been read."""
     folder = SegmentFolder(tmp_path / "kept", budget_bytes=BUDGET)
     for key in KEYS:
-        assert folder.append(key, seal(key, [b"state of ", key]))
+        assert folder.append(Record.of(key, b"state of " + key))
     place, _ = next(folder.frames())
     assert folder.read(KEYS[0], place)
     folder.scan()

@@ -17,6 +17,7 @@ from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
 from paceline.cli.operations.status import STATUS_PATH, audit_lines, mode_lines
 from paceline.cli.operations.status_details import detail_lines
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.router.rounds.counters import OversightCounters
 from paceline.telemetry import metrics
@@ -168,7 +169,7 @@ def test_cache_tiers_are_reported_as_far_as_they_are_reachable(
     web: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = SegmentFolder(tmp_path, budget_bytes=1 << 20)
-    assert folder.append(b"k" * 32, (b"record",))
+    assert folder.append(Record.of(b"k" * 32, b"record"))
     folder.close()
     monkeypatch.setitem(
         RESPONSES, STATUS_PATH, {"stats": {"workers": [{"cache": [*CACHE[:2], {**CACHE[2], "place": str(tmp_path)}]}]}}

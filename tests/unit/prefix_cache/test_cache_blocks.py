@@ -11,10 +11,9 @@ from paceline.prefix_cache.blocks import (
     CorruptRecordError,
     make_key,
     make_layout_digest,
-    record_nbytes,
-    seal,
     unseal,
 )
+from paceline.prefix_cache.record import PAGE_BYTES, PAYLOAD_OFFSET, Record, footprint
 from paceline.prefix_cache.store import RecordLocation
 
 from tests.waiting import PATIENCE_S
@@ -30,17 +29,44 @@ print(make_key(chain, make_layout_digest("bfloat16", None, ("kernels", (3, 64)),
 """
 
 
-@given(st.lists(st.binary(max_size=50), max_size=4))
-def test_a_payload_round_trips(parts: list[bytes]) -> None:
-    record = seal(KEY, parts)
-    assert len(record[0]) == HEADER_BYTES
-    assert record_nbytes(record) == HEADER_BYTES + sum(map(len, parts))
-    assert bytes(unseal(KEY, b"".join(record))) == b"".join(parts)
+@given(st.binary(max_size=200))
+def test_a_payload_round_trips(payload: bytes) -> None:
+    record = Record.of(KEY, payload)
+    assert len(record.data) == HEADER_BYTES + len(payload)
+    assert bytes(unseal(KEY, bytes(record.data))) == payload
+
+
+@pytest.mark.parametrize(
+    ("payload_bytes", "num_pages"), [(0, 1), (PAGE_BYTES - PAYLOAD_OFFSET, 1), (PAGE_BYTES - PAYLOAD_OFFSET + 1, 2)]
+)
+def test_a_record_takes_whole_pages(payload_bytes: int, num_pages: int) -> None:
+    record = Record(KEY, payload_bytes)
+    assert len(record.pages) == footprint(payload_bytes) == num_pages * PAGE_BYTES
+    assert len(record.payload) == payload_bytes
+
+
+def test_a_record_is_filled_only_once_it_has_been_verified() -> None:
+    record, stored = Record(KEY, len(b"state")), bytes(Record.of(KEY, b"state").data)
+    record.data[:] = stored.replace(b"state", b"stale")
+    with pytest.raises(CorruptRecordError):
+        record.verify()
+    assert not record.is_filled
+    record.data[:] = stored
+    record.verify()
+    assert record.is_filled
+
+
+def test_sealing_again_does_not_hide_later_damage() -> None:
+    record = Record.of(KEY, b"state")
+    record.payload[:] = b"stale"
+    record.seal()
+    with pytest.raises(CorruptRecordError):
+        unseal(KEY, record.data)
 
 
 @given(st.data())
 def test_any_corruption_or_truncation_is_detected(data: st.DataObject) -> None:
-    record = bytearray(b"".join(seal(KEY, [b"some bytes of state"])))
+    record = bytearray(Record.of(KEY, b"some bytes of state").data)
     if data.draw(st.booleans()):
         record[data.draw(st.integers(0, len(record) - 1))] ^= 1 << data.draw(st.integers(0, 7))
     else:
@@ -53,7 +79,7 @@ def test_a_record_under_another_key_is_rejected() -> None:
     """LMCache #4385: returning sessions were given another request's KV state."""
     other = make_key(b"d" * 32, LAYOUT)
     with pytest.raises(CorruptRecordError, match="expected the record of"):
-        unseal(other, b"".join(seal(KEY, [b"state"])))
+        unseal(other, Record.of(KEY, b"state").data)
 
 
 def test_keys_differ_by_chain_layout_and_segment() -> None:

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 from paceline.prefix_cache import maintenance
-from paceline.prefix_cache.blocks import make_key, seal
+from paceline.prefix_cache.blocks import make_key
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.segment_folder import SUFFIX, SegmentFolder
 from paceline.types.errors import InvalidRequest
 
@@ -19,7 +20,7 @@ def path(tmp_path: Path) -> Iterator[Path]:
     """A folder with a record for each key, still open for writing."""
     folder = SegmentFolder(tmp_path, budget_bytes=BUDGET, clock=lambda: time.time() - 100)
     for key in KEYS:
-        assert folder.append(key, seal(key, [b"state of ", key]))
+        assert folder.append(Record.of(key, b"state of " + key))
     yield tmp_path
     folder.close()
 

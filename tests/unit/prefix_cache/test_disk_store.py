@@ -8,17 +8,19 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from paceline.prefix_cache.blocks import CorruptRecordError, make_key, seal, unseal
+from paceline.prefix_cache.blocks import CorruptRecordError, make_key
 from paceline.prefix_cache.disk_store import BACKOFF_S, MAX_INDEX_BATCH, SCAN_INTERVAL_S, DiskStore
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.segment_folder import METADATA_FILE, SUFFIX, SegmentFolder
 from paceline.prefix_cache.store import Index, RecordLocation, Store
 
+from tests.unit.prefix_cache.store_kit import fetch, put
 from tests.waiting import PATIENCE_S, bounded, until
 
 BUDGET = 1 << 20
 KEYS = [make_key(bytes([number]) * 32, b"layout") for number in range(5)]
 PAYLOADS = [b"state of " + key for key in KEYS]
-RECORDS = [seal(key, [payload]) for key, payload in zip(KEYS, PAYLOADS, strict=True)]
+RECORDS = [Record.of(key, payload) for key, payload in zip(KEYS, PAYLOADS, strict=True)]
 
 
 class Clock:
@@ -63,8 +65,7 @@ def store(
 
 async def fetch_payloads(tier: Store) -> list[bytes | None]:
     """Return the stored payload of each key."""
-    found = await tier.fetch(KEYS)
-    return [None if record is None else bytes(unseal(key, record)) for key, record in zip(KEYS, found, strict=True)]
+    return await fetch(tier, KEYS, len(PAYLOADS[0]))
 
 
 def corrupt(path: Path) -> None:
@@ -76,8 +77,8 @@ def corrupt(path: Path) -> None:
 async def test_records_in_all_folders_survive_a_restart(tmp_path: Path) -> None:
     paths = [tmp_path / "fast", tmp_path / "large"]
     before = store(*paths)
-    for key, record in zip(KEYS[:4], RECORDS, strict=False):
-        assert await before.put(key, record, None)
+    for record in RECORDS[:4]:
+        assert await before.put([record]) == [True]
     assert sum(await before.contains(KEYS)) == 4
     assert await fetch_payloads(before) == [*PAYLOADS[:4], None]
     assert (before.counts.stored, before.counts.hits, before.counts.misses) == (4, 4, 1)
@@ -95,8 +96,8 @@ async def test_the_index_shares_records_between_processes_immediately(tmp_path: 
     index = FakeIndex()
     one, other = store(tmp_path, index=index), store(tmp_path, index=index)
     await other.scan()
-    await one.put(KEYS[0], RECORDS[0], None)
-    await other.put(KEYS[1], RECORDS[1], KEYS[0])
+    await put(one, KEYS[0], PAYLOADS[0])
+    await put(other, KEYS[1], PAYLOADS[1])
     assert [sum(await one.contains(KEYS)), sum(await other.contains(KEYS))] == [2, 2]
     assert await fetch_payloads(one) == await fetch_payloads(other) == [*PAYLOADS[:2], None, None, None]
 
@@ -120,7 +121,7 @@ async def test_without_an_index_a_periodic_scan_finds_other_records(tmp_path: Pa
     clock = Clock()
     one, other = store(tmp_path), store(tmp_path, clock=clock)
     await other.scan()
-    await one.put(KEYS[0], RECORDS[0], None)
+    await put(one, KEYS[0], PAYLOADS[0])
 
     async def found() -> bool:
         clock.now += SCAN_INTERVAL_S
@@ -133,14 +134,35 @@ async def test_without_an_index_a_periodic_scan_finds_other_records(tmp_path: Pa
 
 async def test_a_corrupt_record_is_detected_and_dropped(tmp_path: Path) -> None:
     tier = store(tmp_path)
-    await tier.put(KEYS[0], RECORDS[0], None)
+    await put(tier, KEYS[0], PAYLOADS[0])
     corrupt(tmp_path)
     with pytest.raises(CorruptRecordError):
         await fetch_payloads(tier)
     await tier.delete(KEYS[:1])
     assert sum(await tier.contains(KEYS)) == 0
-    assert await tier.put(KEYS[0], RECORDS[0], None)
+    assert await put(tier, KEYS[0], PAYLOADS[0])
     assert (await fetch_payloads(tier))[0] == PAYLOADS[0]
+    await tier.close()
+
+
+async def test_a_batch_reports_each_record(tmp_path: Path) -> None:
+    tier = store(tmp_path, max_queued_write_bytes=2 * BUDGET)
+    assert await tier.put(RECORDS[:1]) == [True]
+    assert await tier.put([RECORDS[0], Record.of(KEYS[1], bytes(BUDGET)), RECORDS[2]]) == [True, False, True]
+    assert await fetch_payloads(tier) == [PAYLOADS[0], None, PAYLOADS[2], None, None]
+    assert (tier.counts.stored, tier.counts.rejected) == (2, 1)
+    await tier.close()
+
+
+@pytest.mark.parametrize("difference", [-1, 1, 10_000])
+async def test_a_record_of_another_length_is_a_miss_and_can_be_replaced(tmp_path: Path, difference: int) -> None:
+    tier = store(tmp_path)
+    assert await put(tier, KEYS[0], bytes(len(PAYLOADS[0]) + difference))
+    assert await put(tier, KEYS[1], PAYLOADS[1])
+    assert (await fetch_payloads(tier))[:2] == [None, PAYLOADS[1]]
+    await tier.scan()  # queues behind the removal
+    assert await put(tier, KEYS[0], PAYLOADS[0])
+    assert (await fetch_payloads(tier))[:2] == PAYLOADS[:2]
     await tier.close()
 
 
@@ -149,8 +171,8 @@ async def test_a_failing_folder_is_logged_once_and_backs_off(tmp_path: Path, cap
     clock = Clock()
     tier = store(tmp_path, clock=clock)
     with caplog.at_level(logging.WARNING):
-        assert not await tier.put(KEYS[0], RECORDS[0], None)
-        assert not await tier.put(KEYS[0], RECORDS[0], None)
+        assert not await put(tier, KEYS[0], PAYLOADS[0])
+        assert not await put(tier, KEYS[0], PAYLOADS[0])
         assert await fetch_payloads(tier) == [None] * 5
     assert len(caplog.messages) == 1
     assert "expected schema 1, got b'{}'; use another folder or empty this one" in caplog.text
@@ -159,7 +181,7 @@ async def test_a_failing_folder_is_logged_once_and_backs_off(tmp_path: Path, cap
 
     (tmp_path / METADATA_FILE).unlink()
     clock.now += BACKOFF_S
-    assert await tier.put(KEYS[0], RECORDS[0], None)
+    assert await put(tier, KEYS[0], PAYLOADS[0])
     await tier.close()
 
 
@@ -168,19 +190,19 @@ async def test_a_full_write_queue_rejects_immediately(tmp_path: Path) -> None:
     await tier.scan()
     with (tmp_path / METADATA_FILE).open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)  # blocks the first write
-        first = asyncio.create_task(tier.put(KEYS[0], RECORDS[0], None))
+        first = asyncio.create_task(put(tier, KEYS[0], PAYLOADS[0]))
         await asyncio.sleep(0)
-        assert not await bounded(tier.put(KEYS[1], RECORDS[1], None))
+        assert not await bounded(put(tier, KEYS[1], PAYLOADS[1]))
         assert tier.counts.rejected == 1
     await bounded(first)
-    assert not await tier.put(KEYS[2], (bytes(BUDGET),), None), "larger than a segment"
+    assert not await put(tier, KEYS[2], bytes(BUDGET)), "larger than a segment"
     await tier.close()
 
 
 async def test_recovery_publishes_in_bounded_batches(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     folder = SegmentFolder(tmp_path, budget_bytes=1 << 30)
     for number in range(MAX_INDEX_BATCH + 1):
-        folder.append(number.to_bytes(32), RECORDS[0])
+        folder.append(Record.of(number.to_bytes(32), PAYLOADS[0]))
     folder.close()
     index = FakeIndex()
     tier = DiskStore([SegmentFolder(tmp_path, budget_bytes=1 << 30)], index=index, timeout_s=PATIENCE_S)
@@ -195,8 +217,8 @@ async def test_recovery_publishes_in_bounded_batches(tmp_path: Path, caplog: pyt
 async def test_folders_recover_concurrently(tmp_path: Path) -> None:
     paths = [tmp_path / "first", tmp_path / "second"]
     before = store(*paths)
-    for key, record in zip(KEYS, RECORDS, strict=True):
-        await before.put(key, record, None)
+    for record in RECORDS:
+        await before.put([record])
     await before.close()
     both_publishing = asyncio.Barrier(len(paths))
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 from paceline.discovery.heartbeats import HeartbeatRegistry
-from paceline.prefix_cache.blocks import seal, unseal
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.redis_store import RedisBlockStore
 from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX, Keyspace
 from paceline.redis_client.shared_hash import RedisHash
@@ -18,6 +18,7 @@ from redis.crc import key_slot
 from bench.lib.redis_shards import NUM_SHARDS, initial_shard
 from tests.redis_deployments import Fault, Node, cluster, free_endpoints
 from tests.redis_servers import redis_client
+from tests.unit.prefix_cache.store_kit import fetch, put
 from tests.waiting import FOREVER_S, bounded, until
 
 pytestmark = pytest.mark.e2e
@@ -35,21 +36,27 @@ async def test_lookups_take_one_round_trip_per_shard_and_survive_failover() -> N
     ):
         store = RedisBlockStore(client)
         assert len(client._shards) == NUM_SHARDS
-        for key in keys[:50]:
-            assert await store.put(key, seal(key, [b"state"]), None)
+        assert await store.put([Record.of(key, b"state") for key in keys[:50]]) == [True] * 50
         before = client.counts.round_trips
         assert sum(await store.contains(keys)) == 50
         assert client.counts.round_trips == before + NUM_SHARDS
 
-        # A moved slot costs a bulk transfer one miss.
+        # A batch spans the shards, and keeps its order.
+        before = client.counts.round_trips
+        assert await store.put([Record.of(key, key) for key in keys[-20::2]]) == [True] * 10
+        assert await fetch(store, keys[-20:], 32) == [value for key in keys[-20::2] for value in (key, None)]
+        assert client.counts.round_trips == before + 2 * NUM_SHARDS
+
+        # A moved slot costs a bulk transfer one miss, and spares the rest of its batch.
         moved = next(
             key for key in keys[50:] if initial_shard(slot(key)) == 0 and slot(key) not in map(slot, keys[:50])
         )
         move_slot(servers, slot(moved), 0, 1)
-        assert not await store.put(moved, seal(moved, [b"state"]), None)
+        batch = [Record.of(key, b"state") for key in (*keys[:10], moved, *keys[10:20])]
+        assert await store.put(batch) == [True] * 10 + [False] + [True] * 10
 
         async def found_again() -> bool:
-            return await store.put(moved, seal(moved, [b"state"]), None)
+            return await put(store, moved)
 
         await until(found_again)
 
@@ -120,13 +127,13 @@ async def generate_load(store: RedisBlockStore, keys: list[bytes], misses: list[
     """Read and write until cancelled, recording the master of each miss."""
     while True:
         for key in keys:
-            (record,) = await bounded(store.fetch([key]))
-            if record is None:
+            (payload,) = await bounded(fetch(store, [key]))
+            if payload is None:
                 misses.append(initial_shard(slot(key)))
             else:
-                assert bytes(unseal(key, record)) == b"state"
+                assert payload == b"state"
             other = os.urandom(32)
-            await bounded(store.put(other, seal(other, [b"state"]), None))
+            await bounded(put(store, other))
 
 
 def slot(key: bytes) -> int:

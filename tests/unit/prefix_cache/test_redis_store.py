@@ -5,17 +5,19 @@ import os
 import random
 import signal
 import time
-from collections.abc import Sequence
 
 import psutil
 import pytest
-from paceline.prefix_cache.blocks import Buffer, CorruptRecordError, Record, seal, unseal
+from paceline.prefix_cache.blocks import CorruptRecordError
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
 from paceline.prefix_cache.store import RecordLocation
 from paceline.redis_client.client import RedisClient
-from paceline.redis_client.keyspace import LOCATION_PREFIX
+from paceline.redis_client.keyspace import LOCATION_PREFIX, RECORD_PREFIX, Keyspace
 
 from tests.redis_servers import redis_client, redis_server, run_command
+from tests.unit.prefix_cache.store_kit import fetch, put
+from tests.unit.prefix_cache.test_cache_tiers import DictStore
 from tests.waiting import bounded, doubling_deadlines, until
 
 pytestmark = pytest.mark.e2e
@@ -23,31 +25,6 @@ pytestmark = pytest.mark.e2e
 KEYS = [bytes([number]) * 31 + b"{" for number in range(8)]
 LOCATIONS = {key: RecordLocation(7, 1, 4096 * number, 100) for number, key in enumerate(KEYS)}
 BUDGET_S = 0.05
-
-
-class Reference:
-    """A reference store backed by a dictionary."""
-
-    def __init__(self) -> None:
-        self.records: dict[bytes, bytes] = {}
-
-    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
-        return [key in self.records for key in keys]
-
-    async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
-        return [self.records.get(key) for key in keys]
-
-    async def put(self, key: bytes, record: Record, parent: bytes | None) -> bool:
-        self.records[key] = b"".join(record)
-        return True
-
-    async def delete(self, keys: Sequence[bytes]) -> None:
-        for key in keys:
-            self.records.pop(key, None)
-
-
-def record(key: bytes, size: int = 1000) -> Record:
-    return seal(key, [os.urandom(size), memoryview(b"and more")])
 
 
 async def pid(client: RedisClient) -> int:
@@ -67,7 +44,7 @@ async def test_a_long_prefix_ends_at_its_first_missing_block() -> None:
         store = RedisBlockStore(client)
         assert sum(await store.contains(keys)) == 0
         for key in keys:
-            assert await store.put(key, record(key, 0), None)
+            assert await put(store, key, b"")
         assert sum(await store.contains(keys)) == 100
         for missing in (99, 96, 70, 64, 63, 32, 31, 1, 0):  # later blocks remain after each hole
             await store.delete([keys[missing]])
@@ -78,22 +55,25 @@ async def test_a_long_prefix_ends_at_its_first_missing_block() -> None:
 
 async def test_the_store_matches_a_dictionary() -> None:
     rng = random.Random(1)
+    sizes = (0, 10, 100_000, 1_500_000)
     async with redis_server() as server, redis_client(server.url) as client:
-        store, reference = RedisBlockStore(client), Reference()
+        store, reference = RedisBlockStore(client), DictStore()
         for _ in range(150):
             chosen = rng.choices(KEYS, k=rng.randrange(4))
             match rng.randrange(4):
                 case 0:
-                    for key in chosen:
-                        new = record(key, rng.choice((0, 10, 100_000, 1_500_000)))
-                        assert await store.put(key, new, None) == await reference.put(key, new, None)
+                    new = [Record.of(key, rng.randbytes(rng.choice(sizes))) for key in chosen]
+                    assert await store.put(new) == await reference.put(new)
                 case 1:
                     await store.delete(chosen)
                     await reference.delete(chosen)
                 case 2:
                     assert await store.contains(chosen) == await reference.contains(chosen)
                 case 3:
-                    assert await store.fetch(chosen) == await reference.fetch(chosen)
+                    ours = [Record(key, size) for key in chosen for size in sizes]
+                    expected = [Record(key, size) for key in chosen for size in sizes]
+                    assert await store.fetch(ours) == await reference.fetch(expected)
+                    assert [bytes(record.data) for record in ours] == [bytes(record.data) for record in expected]
         assert client.counts.failed == client.counts.refused == client.counts.skipped == 0
 
 
@@ -115,7 +95,7 @@ async def test_a_prefix_of_512_blocks_is_looked_up_in_two_round_trips_and_locate
     async with redis_server() as server, redis_client(server.url) as client:
         store, index = RedisBlockStore(client), RedisIndex(client)
         for key in (*keys[:3], keys[4]):
-            await store.put(key, record(key), None)
+            await put(store, key)
         await index.publish({key: RecordLocation(1, 2, 3, 4) for key in keys[:300]})
         before = client.counts.round_trips
         assert await store.contains(keys) == [True] * 3 + [False, True] + [False] * 507
@@ -127,7 +107,7 @@ async def test_a_prefix_of_512_blocks_is_looked_up_in_two_round_trips_and_locate
 async def test_entries_expire_after_their_ttl() -> None:
     async with redis_server() as server, redis_client(server.url) as client:
         store = RedisBlockStore(client, ttl_s=0.001)
-        assert await store.put(KEYS[0], record(KEYS[0]), None)
+        assert await put(store, KEYS[0])
 
         async def gone() -> bool:
             return sum(await store.contains(KEYS[:1])) == 0
@@ -135,31 +115,39 @@ async def test_entries_expire_after_their_ttl() -> None:
         await until(gone)
 
 
-async def test_corrupt_records_are_returned_and_fail_unsealing() -> None:
+async def test_corrupt_records_are_returned_and_fail_verification() -> None:
+    intact = bytes(Record.of(KEYS[0], b"state").data)
     async with redis_server() as server, redis_client(server.url) as client:
         store = RedisBlockStore(client)
-        for key in KEYS[:2]:
-            await store.put(key, record(key), None)
-            (intact,) = await store.fetch([key])
-            assert intact is not None
-            flipped = bytearray(intact)
-            flipped[500] ^= 1
-            damaged = intact[:-5] if key == KEYS[0] else bytes(flipped)
-            await store.put(key, (damaged,), None)
-            (found,) = await store.fetch([key])
-            assert found is not None
+        assert await put(store, KEYS[1], b"other")
+        for damaged in (intact.replace(b"state", b"stale"), intact[:-1], intact + b"?", b"", bytes(11_000_000)):
+            await Keyspace(client, RECORD_PREFIX).put({KEYS[0]: (damaged,)})
+            first, second = (Record(key, len(b"state")) for key in KEYS[:2])
+            first.data[:] = intact  # as when the arena reuses its memory
+            assert await store.fetch([first, second]) == [True, True]
             with pytest.raises(CorruptRecordError):
-                unseal(key, found)
+                first.verify()
+            second.verify()
+        assert client.counts.failed == 0
+
+
+@pytest.mark.parametrize("payload_bytes", [0, 35, 36, 999_935, 999_936, 9_999_935, 9_999_936])
+async def test_values_whose_lengths_have_any_number_of_digits_round_trip(payload_bytes: int) -> None:
+    payloads = [random.Random(seed).randbytes(payload_bytes) for seed in range(2)]
+    async with redis_server() as server, redis_client(server.url) as client:
+        store = RedisBlockStore(client)
+        assert await store.put([Record.of(KEYS[0], payloads[0]), Record.of(KEYS[2], payloads[1])]) == [True, True]
+        assert await fetch(store, KEYS[:4], payload_bytes) == [payloads[0], None, payloads[1], None]
 
 
 async def test_a_server_that_is_flushed_or_closes_connections_costs_only_what_it_held() -> None:
     async with redis_server() as server, redis_client(server.url) as client, redis_client(server.url) as others:
         store = RedisBlockStore(client)
-        await store.put(KEYS[0], record(KEYS[0]), None)
+        await put(store, KEYS[0])
         await run_command(others, "FLUSHALL")
         await run_command(others, "CLIENT", "KILL", "TYPE", "normal")
-        assert await store.fetch(KEYS[:1]) == [None]
-        assert await store.put(KEYS[0], record(KEYS[0]), None)
+        assert await fetch(store, KEYS[:1]) == [None]
+        assert await put(store, KEYS[0])
         assert sum(await store.contains(KEYS)) == 1
         assert client.counts.failed == 0
 
@@ -169,18 +157,16 @@ async def test_a_full_server_evicts() -> None:
         store = RedisBlockStore(client)
         keys = [random.Random(seed).randbytes(32) for seed in range(40)]
         for key in keys:
-            assert await store.put(key, record(key, 1 << 20), None)
-        found = await store.fetch(keys)
+            assert await put(store, key, os.urandom(1 << 20))
+        found = await fetch(store, keys, 1 << 20)
         assert 0 < sum(value is not None for value in found) < 20
-        for key, value in zip(keys, found, strict=True):
-            assert value is None or len(unseal(key, value)) > 1 << 20
 
 
 async def test_a_full_server_without_eviction_rejects_writes() -> None:
     full = redis_server("--maxmemory-policy", "noeviction", max_bytes=8 << 20)
     async with full as server, redis_client(server.url) as client:
         store = RedisBlockStore(client)
-        stored = [await store.put(key, record(key, 2 << 20), None) for key in KEYS]
+        stored = [await put(store, key, os.urandom(2 << 20)) for key in KEYS]
         assert stored[0]
         assert not stored[-1]
         assert client.counts.refused > 0
@@ -194,13 +180,13 @@ async def test_a_paused_server_is_skipped_until_it_resumes() -> None:
         redis_client(server.url, budget_s=BUDGET_S) as client,
     ):
         store = RedisBlockStore(client)
-        assert await RedisBlockStore(patient).put(KEYS[0], record(KEYS[0]), None)
+        assert await put(RedisBlockStore(patient), KEYS[0])
         process = psutil.Process(await pid(patient))
         process.suspend()
         try:
-            assert await bounded(store.fetch(KEYS[:1])) == [None]
+            assert await bounded(fetch(store, KEYS[:1])) == [None]
             round_trips = client.counts.round_trips
-            assert not await bounded(store.put(KEYS[1], record(KEYS[1], 4 << 20), None))
+            assert not await bounded(put(store, KEYS[1], os.urandom(4 << 20)))
             assert sum(await bounded(store.contains(KEYS))) == 0
             assert client.counts.round_trips == round_trips
         finally:
@@ -215,10 +201,10 @@ async def test_a_paused_server_is_skipped_until_it_resumes() -> None:
 async def test_a_killed_server_is_a_miss() -> None:
     async with redis_server() as server, redis_client(server.url) as client:
         store, index = RedisBlockStore(client), RedisIndex(client)
-        assert await store.put(KEYS[0], record(KEYS[0]), None)
+        assert await put(store, KEYS[0])
         os.kill(await pid(client), signal.SIGKILL)
-        assert await bounded(store.fetch(KEYS)) == [None] * len(KEYS)
-        assert not await store.put(KEYS[0], record(KEYS[0]), None)
+        assert await bounded(fetch(store, KEYS)) == [None] * len(KEYS)
+        assert not await put(store, KEYS[0])
         assert await index.find(KEYS) == [None] * len(KEYS)
         await index.publish(LOCATIONS)
         await store.delete(KEYS)
@@ -230,11 +216,10 @@ async def test_a_write_that_failed_leaves_nothing_to_find() -> None:
     async with redis_server() as server, redis_client(server.url) as patient:
         for budget_s in doubling_deadlines():
             async with redis_client(server.url, budget_s=budget_s / 1000) as impatient:
-                stored = [await RedisBlockStore(impatient).put(key, record(key, 4 << 20), None) for key in keys]
-            found = await RedisBlockStore(patient).fetch(keys)
-            for key, result, value in zip(keys, stored, found, strict=True):
+                stored = [await put(RedisBlockStore(impatient), key, os.urandom(4 << 20)) for key in keys]
+            found = await fetch(RedisBlockStore(patient), keys, 4 << 20)  # a late write is still complete
+            for result, value in zip(stored, found, strict=True):
                 assert value is not None or not result
-                assert value is None or len(unseal(key, value)) > 4 << 20  # a late write is still complete
             if any(stored):
                 return
 
@@ -242,12 +227,12 @@ async def test_a_write_that_failed_leaves_nothing_to_find() -> None:
 async def test_close_waits_for_running_writes() -> None:
     async with redis_server() as server, redis_client(server.url) as client:
         store = RedisBlockStore(client)
-        writes = asyncio.gather(*(store.put(key, record(key, 1 << 20), None) for key in KEYS))
+        writes = asyncio.gather(*(put(store, key, os.urandom(1 << 20)) for key in KEYS))
         await asyncio.sleep(0)
         await store.close()
         assert len(await writes) == len(KEYS)
-        assert await store.fetch(KEYS) == [None] * len(KEYS)
-        assert not await store.put(KEYS[0], record(KEYS[0]), None)
+        assert await fetch(store, KEYS) == [None] * len(KEYS)
+        assert not await put(store, KEYS[0])
 
 
 async def test_a_stalled_lookup_marks_the_server_down_and_its_late_reply_is_discarded() -> None:

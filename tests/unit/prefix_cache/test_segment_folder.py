@@ -12,9 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.prefix_cache.blocks import Record
-from paceline.prefix_cache.pool import PAGE_BYTES
-from paceline.prefix_cache.segment_file import Frame
+from paceline.prefix_cache.record import PAGE_BYTES, Record
 from paceline.prefix_cache.segment_folder import (
     MAX_REMOVED_SEGMENTS,
     METADATA_FILE,
@@ -29,10 +27,11 @@ RECORD = b"r" * 100
 WRITER = """
 import sys
 from pathlib import Path
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.segment_folder import SegmentFolder
 folder = SegmentFolder(Path(sys.argv[1]), budget_bytes=int(sys.argv[2]))
 for number in range(3):
-    folder.append(bytes([number]) * 32, (b"of another process",))
+    folder.append(Record.of(bytes([number]) * 32, b"of another process"))
 print("written", flush=True)
 sys.stdin.read()
 """
@@ -67,7 +66,7 @@ def scan_all(folder: SegmentFolder) -> None:
 def read(folder: SegmentFolder, number: int) -> bytes | None:
     location = folder.locations.find(key(number))
     found = None if location is None else folder.read(key(number), location)
-    return None if found is None else bytes(found)
+    return None if found is None else bytes(found.payload)
 
 
 def used_bytes(path: Path) -> int:
@@ -84,7 +83,7 @@ def test_a_torn_tail_loses_only_the_torn_records(data: st.DataObject) -> None:
             for length in data.draw(st.lists(st.integers(0, 2 * PAGE_BYTES), max_size=8), label="lengths"):
                 number += 1
                 expected[number] = bytes([number]) * length
-                assert folder.append(key(number), (expected[number][:7], expected[number][7:]))
+                assert folder.append(Record.of(key(number), expected[number]))
             assert {known: read(folder, known) for known in expected} == expected
             folder.close()
 
@@ -106,7 +105,7 @@ def test_a_torn_tail_loses_only_the_torn_records(data: st.DataObject) -> None:
 def test_a_corrupt_page_loses_one_record(tmp_path: Path) -> None:
     folder = open_folder(tmp_path)
     for number in range(3):
-        folder.append(key(number), (RECORD,))
+        folder.append(Record.of(key(number), RECORD))
     folder.close()
     with next(tmp_path.glob(f"*{SUFFIX}")).open("r+b") as file:
         file.seek(PAGE_BYTES)
@@ -118,7 +117,7 @@ def test_used_records_survive_a_stream_of_unused_ones(tmp_path: Path) -> None:
     """Mooncake #2474: a folder without an eviction policy grew until the disk was full."""
     folder = open_folder(tmp_path)
     for number in range(1, 601):
-        assert folder.append(key(number), (bytes(PAGE_BYTES), RECORD))
+        assert folder.append(Record.of(key(number), bytes(PAGE_BYTES) + RECORD))
         assert read(folder, 1) == bytes(PAGE_BYTES) + RECORD
         assert used_bytes(tmp_path) <= BUDGET
     assert read(folder, 2) is None
@@ -130,7 +129,7 @@ def test_used_records_survive_a_stream_of_unused_ones(tmp_path: Path) -> None:
 def test_new_records_fit_when_all_records_are_used(tmp_path: Path) -> None:
     folder = open_folder(tmp_path)
     for number in range(400):
-        assert folder.append(key(number), (RECORD,))
+        assert folder.append(Record.of(key(number), RECORD))
         assert read(folder, number) == RECORD
         assert used_bytes(tmp_path) <= BUDGET
 
@@ -138,7 +137,7 @@ def test_new_records_fit_when_all_records_are_used(tmp_path: Path) -> None:
 def test_two_writers_share_a_folder_and_its_budget(tmp_path: Path) -> None:
     folders = [open_folder(tmp_path), open_folder(tmp_path)]
     for number in range(500):
-        assert folders[number % 2].append(key(number), (RECORD,))
+        assert folders[number % 2].append(Record.of(key(number), RECORD))
         assert used_bytes(tmp_path) <= BUDGET
     for folder in folders:
         scan_all(folder)
@@ -149,10 +148,10 @@ def test_two_writers_share_a_folder_and_its_budget(tmp_path: Path) -> None:
 def test_expired_records_are_deleted_even_if_used(tmp_path: Path) -> None:
     clock = Clock()
     folder = open_folder(tmp_path, 100.0, clock)
-    folder.append(key(1), (RECORD,))
+    folder.append(Record.of(key(1), RECORD))
     clock.now += 60
     scan_all(folder)
-    folder.append(key(2), (RECORD,))
+    folder.append(Record.of(key(2), RECORD))
     assert [read(folder, 1), read(folder, 2)] == [RECORD, RECORD]
     clock.now += 50
     assert [read(folder, 1), read(folder, 2)] == [None, RECORD]
@@ -164,7 +163,7 @@ def test_expired_records_are_deleted_even_if_used(tmp_path: Path) -> None:
 def nearly_full_folder(path: Path, clock: Clock) -> SegmentFolder:
     folder = open_folder(path, 100.0, clock)
     for number in range(200):
-        folder.append(key(number), (RECORD,))
+        folder.append(Record.of(key(number), RECORD))
     folder.close()
     return folder
 
@@ -189,19 +188,19 @@ def test_a_write_far_over_the_budget_removes_only_a_few_segments(tmp_path: Path)
     folder = nearly_full_folder(tmp_path, Clock())
     folder.budget_bytes = BUDGET // 4
     before = used_bytes(tmp_path)
-    assert folder.append(key(200), (RECORD,))
+    assert folder.append(Record.of(key(200), RECORD))
     assert folder.segment_bytes < before - used_bytes(tmp_path) <= 2 * MAX_REMOVED_SEGMENTS * folder.segment_bytes
     folder.close()
 
 
 def test_a_dropped_record_stays_dropped_and_can_be_stored_again(tmp_path: Path) -> None:
     folder = open_folder(tmp_path)
-    folder.append(key(1), (b"damaged",))
+    folder.append(Record.of(key(1), b"damaged"))
     location = folder.locations[key(1)]
     folder.drop(key(1), location)
     assert read(folder, 1) is None
     assert not open_folder(tmp_path).locations
-    assert folder.append(key(1), (b"whole",))
+    assert folder.append(Record.of(key(1), b"whole"))
     folder.drop(key(1), location)  # a stale drop
     assert read(open_folder(tmp_path), 1) == b"whole"
 
@@ -217,29 +216,29 @@ def test_an_incompatible_folder_is_rejected(tmp_path: Path) -> None:
 
 def test_a_failed_write_leaves_no_partial_record(tmp_path: Path) -> None:
     folder = open_folder(tmp_path)
-    folder.append(key(1), (RECORD,))
+    folder.append(Record.of(key(1), RECORD))
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (2 * PAGE_BYTES, before[1]))
     try:
         with pytest.raises(OSError, match="File too large"):
-            folder.append(key(2), (RECORD * 90,))
+            folder.append(Record.of(key(2), RECORD * 90))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
     assert [read(folder, number) for number in (1, 2)] == [RECORD, None]
-    assert folder.append(key(2), (RECORD * 90,))
+    assert folder.append(Record.of(key(2), RECORD * 90))
     assert [read(open_folder(tmp_path), number) for number in (1, 2)] == [RECORD, RECORD * 90]
 
 
 def test_an_emptied_folder_is_recreated(tmp_path: Path) -> None:
     folder = open_folder(tmp_path)
-    folder.append(key(1), (RECORD,))
+    folder.append(Record.of(key(1), RECORD))
     for file in tmp_path.iterdir():
         file.unlink()
     with pytest.raises(FileNotFoundError, match="emptied while in use"):
         folder.scan()
     scan_all(folder)
     assert not folder.locations
-    assert folder.append(key(1), (RECORD,))
+    assert folder.append(Record.of(key(1), RECORD))
     assert read(open_folder(tmp_path), 1) == RECORD
 
 
@@ -269,10 +268,10 @@ class SmallDisk(SegmentFolder):
     capacity = BUDGET // 2
     error = errno.ENOSPC
 
-    def _write(self, frame: Frame, record: Record) -> None:
+    def _write(self, record: Record, created_at: float) -> None:
         if used_bytes(self.path) + PAGE_BYTES > self.capacity:
             raise OSError(self.error, os.strerror(self.error))
-        super()._write(frame, record)
+        super()._write(record, created_at)
 
     def _free_bytes(self):
         return self.capacity - used_bytes(self.path) if self.error == errno.ENOSPC else 1 << 40
@@ -284,7 +283,7 @@ def test_the_budget_returns_with_the_space(tmp_path, error):
     folder = SmallDisk(tmp_path, budget_bytes=BUDGET, clock=clock)
     folder.error = error
     with pytest.raises(OSError, match=os.strerror(error)):
-        all(folder.append(key(number), (RECORD,)) for number in range(200))
+        all(folder.append(Record.of(key(number), RECORD)) for number in range(200))
     shrunk = folder.budget_bytes
     scan_all(folder)
     assert folder.budget_bytes == shrunk <= BUDGET // 2
@@ -292,7 +291,7 @@ def test_the_budget_returns_with_the_space(tmp_path, error):
     folder.capacity = 2 * BUDGET
     clock.now += QUOTA_RETRY_S * (error == errno.EDQUOT)
     scan_all(folder)
-    assert all(folder.append(key(number), (RECORD,)) for number in range(200, 600))
+    assert all(folder.append(Record.of(key(number), RECORD)) for number in range(200, 600))
     assert (folder.shortage, used_bytes(tmp_path) > 0.8 * BUDGET) == ("", True)
 
 
@@ -301,7 +300,7 @@ def test_a_full_disk_shrinks_the_budget(tmp_path: Path) -> None:
     stored, failures = 0, 0
     for number in range(200):
         try:
-            stored += folder.append(key(number), (RECORD,))
+            stored += folder.append(Record.of(key(number), RECORD))
         except OSError:
             failures += 1
     assert (stored, failures) == (199, 1)

@@ -1,6 +1,7 @@
 """Discovery against old, locked, misconfigured and non-Redis servers."""
 
 import asyncio
+import random
 import re
 import ssl
 from asyncio import StreamReader, StreamWriter, open_unix_connection, start_server, start_unix_server
@@ -9,7 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from paceline.prefix_cache.blocks import seal
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
 from paceline.redis_client.address import Address, ServerRejectedError
 from paceline.redis_client.client import RedisClient
@@ -18,10 +19,11 @@ from paceline.types.errors import InvalidRequest
 
 from tests.redis_servers import redis_client, redis_server
 from tests.socket_servers import listening, self_signed
+from tests.unit.prefix_cache.store_kit import fetch, put
 from tests.waiting import bounded
 
 KEY = b"k" * 32
-RECORD = seal(KEY, [bytes(2_000_000)])
+PAYLOAD = random.Random(0).randbytes(2_000_000)
 GOOD = {"redis_version": "7.2.4", "maxmemory": "1000000", "maxmemory_policy": "allkeys-lfu"}
 
 
@@ -32,8 +34,8 @@ async def test_a_wrong_url_is_logged_and_leaves_misses(url: str, caplog: pytest.
     client = RedisClient(url)
     assert not await client.start()
     assert "expected redis://USER:PASSWORD@HOST:PORT" in caplog.text
-    assert await RedisBlockStore(client).fetch([KEY]) == [None]
-    assert not await RedisBlockStore(client).put(KEY, RECORD, None)
+    assert await fetch(RedisBlockStore(client), [KEY]) == [None]
+    assert not await put(RedisBlockStore(client), KEY, PAYLOAD)
     await client.close()
 
 
@@ -95,11 +97,11 @@ async def test_authentication_failures_are_logged(caplog: pytest.LogCaptureFixtu
     async with redis_server("--requirepass", "secret") as server:
         async with redis_client(server.url) as client:
             assert "expected user and password in its URL" in caplog.text
-            assert not await RedisBlockStore(client).put(KEY, RECORD, None)
+            assert not await put(RedisBlockStore(client), KEY, PAYLOAD)
         async with redis_client(server.url.replace("://", "://:wrong@")) as client:
             assert "expected user and password in its URL, got 'invalid username" in caplog.text
         async with redis_client(server.url.replace("://", "://:secret@")) as client:
-            assert await RedisBlockStore(client).put(KEY, RECORD, None)
+            assert await put(RedisBlockStore(client), KEY, PAYLOAD)
 
 
 @pytest.mark.e2e
@@ -110,7 +112,7 @@ async def test_a_user_needs_permissions_only_for_our_keys(caplog: pytest.LogCapt
         redis_client(server.url.replace("://", "://cacher:pass@")) as client,
     ):
         assert "cannot read the server's configuration" in caplog.text
-        assert await RedisBlockStore(client).put(KEY, RECORD, None)
+        assert await put(RedisBlockStore(client), KEY, PAYLOAD)
         assert sum(await RedisBlockStore(client).contains([KEY])) == 1
 
 
@@ -121,11 +123,15 @@ async def test_values_go_over_tls(tmp_path: Path) -> None:
         url = f"rediss://127.0.0.1:{port}?ssl_ca_certs={certificate}"
         async with redis_client(url) as client:
             store = RedisBlockStore(client)
-            assert await store.put(KEY, RECORD, None)
+            short, missing = b"s" * 32, b"?" * 32
+            assert await store.put([Record.of(KEY, PAYLOAD), Record.of(short, b"state")]) == [True, True]
             assert sum(await store.contains([KEY])) == 1
-            assert await store.fetch([KEY, b"?" * 32]) == [b"".join(RECORD), None]
+            assert await fetch(store, [KEY, missing, KEY], len(PAYLOAD)) == [PAYLOAD, None, PAYLOAD]
+            of_other_length, intact = Record(KEY, len(b"state")), Record(short, len(b"state"))
+            assert await store.fetch([of_other_length, intact]) == [True, True]
+            assert (any(of_other_length.data), intact.payload) == (False, b"state")
         async with redis_client(f"rediss://127.0.0.1:{port}") as untrusting:
-            assert not await RedisBlockStore(untrusting).put(KEY, RECORD, None)
+            assert not await put(RedisBlockStore(untrusting), KEY, PAYLOAD)
 
 
 @pytest.mark.parametrize(
@@ -141,7 +147,7 @@ async def test_values_go_over_tls(tmp_path: Path) -> None:
 )
 async def test_a_malformed_reply_is_a_miss(reply: bytes, tmp_path: Path) -> None:
     async with fake_server(tmp_path / "s", reply) as url, redis_client(url) as client:
-        assert await bounded(RedisBlockStore(client).fetch([KEY])) == [None]
+        assert await bounded(fetch(RedisBlockStore(client), [KEY])) == [None]
         assert client.counts.failed == 1
 
 
@@ -150,14 +156,14 @@ async def test_a_peer_that_is_not_redis_is_a_miss(tmp_path: Path, caplog: pytest
         fake_server(tmp_path / "s", b"HTTP/1.1 400 Bad Request\r\n", always=True) as url,
         redis_client(url) as client,
     ):
-        assert await bounded(RedisBlockStore(client).fetch([KEY])) == [None]
+        assert await bounded(fetch(RedisBlockStore(client), [KEY])) == [None]
         assert "continuing without Redis" in caplog.text
 
 
 async def test_the_rest_of_a_late_reply_is_discarded(tmp_path: Path) -> None:
     """A connection with a partial reply is closed, or the next command would read the rest."""
     async with fake_server(tmp_path / "s", b"$6\r\nabc") as url, redis_client(url, budget_s=0.1) as client:
-        assert await bounded(RedisBlockStore(client).fetch([KEY])) == [None]
+        assert await bounded(fetch(RedisBlockStore(client), [KEY])) == [None]
         assert client.counts.failed == 1
         assert not any(shard._idle for shard in client._shards.values())
 

@@ -33,6 +33,7 @@ from tests.redis_deployments import (
 )
 from tests.redis_servers import redis_client
 from tests.unit.draft.test_draft_sharing import sharing
+from tests.unit.prefix_cache.store_kit import put
 from tests.waiting import FOREVER_S, bounded, until
 
 pytestmark = pytest.mark.e2e
@@ -58,9 +59,7 @@ async def all_users(url: str) -> AsyncIterator[None]:
             while True:
                 index.record("ann", PROMPT, "pod:7")
                 history.publish(ContinuationScope("ann", "tokenizer"), COMPLETION)
-                await asyncio.gather(
-                    registry.put(WORKER, {}, FOREVER_S), RedisBlockStore(client).put(b"k" * 32, (b"record",), None)
-                )
+                await asyncio.gather(registry.put(WORKER, {}, FOREVER_S), put(RedisBlockStore(client), b"k" * 32))
                 await asyncio.sleep(0.02)
 
         writing = asyncio.create_task(write())
@@ -121,13 +120,13 @@ async def test_an_outage_is_logged_once_and_shown_until_it_ends(
             redis.replica.send("REPLICAOF", "NO", "ONE")
             await redis.primary.replicate(redis.replica)
         for _ in range(10):
-            assert not await RedisBlockStore(client).put(os.urandom(32), (b"record",), None)
+            assert not await put(RedisBlockStore(client), os.urandom(32))
             assert ("read" if fault is Fault.DEMOTED else "no response") in client.state().trouble
             await asyncio.sleep(0.01)
         await redis.promote(fault)
         await until(lambda: "available again" in caplog.text, "recovery without traffic")
         assert not client.state().trouble
-        assert await RedisBlockStore(client).put(os.urandom(32), (b"record",), None)
+        assert await put(RedisBlockStore(client), os.urandom(32))
         began, _ = caplog.messages
         assert "continuing without Redis" in began
 

@@ -18,6 +18,7 @@ from paceline.router.audit import redacted_config
 from paceline.types.errors import InvalidRequest
 
 from tests.redis_servers import redis_client, redis_server
+from tests.unit.prefix_cache.store_kit import put
 from tests.unit.redis_client.test_redis_discovery import fake_server
 
 WORDS = ("zqx", "47913", "jvk")  # what passwords consist of, besides punctuation
@@ -130,7 +131,7 @@ async def test_a_rejected_password_is_not_logged_or_shown(tmp_path: Path, caplog
             for password in passwords(10):
                 url = base.replace("://", f"://:{quote(password, safe='', errors='ignore')}@")
                 async with redis_client(url) as client:
-                    assert not await RedisBlockStore(client).put(b"k" * 32, (b"record",), None)
+                    assert not await put(RedisBlockStore(client), b"k" * 32)
                     assert client.state().trouble
                     assert_hidden(f"{client.state()} {caplog.text}".replace(base.removeprefix("unix://"), ""), url)
 

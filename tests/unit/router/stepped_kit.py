@@ -11,12 +11,14 @@ from paceline.config.router import RouterConfig
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline.engine.assembly import LoadedEngine
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
-from paceline.prefix_cache.blocks import make_key, make_layout_digest
+from paceline.engine.kv_cache.prefix import hash_pages, make_salt
+from paceline.prefix_cache.blocks import make_key
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.router.router import Router
 from paceline.runtime.rpc.server import WorkerServer
 from paceline.types.requests import Request, SamplingRequest
 from paceline.verifier import assembly
+from paceline.verifier.native.block_cache import block_layout
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
 
 from bench.lib.small_cluster import serving
@@ -66,13 +68,14 @@ class Stepped:
     async def wait_for_stored(self, request, num_tokens):
         """Wait until the store has the start of a prompt. A verifier writes and recovers it in the background."""
         (store,) = self.tiers.tiers
-        blocks = self.engine.blocks
-        layout = make_layout_digest(*blocks.facts)
-        hashes = blocks.page_hashes(request.tenant, request.tokens[:num_tokens])
-        keys = [make_key(block.prefix_hash, layout) for block in blocks.split(hashes)]
+        layout = block_layout(self.engine.blocks)
+        salt = make_salt(layout.numerics_class, request.tenant, page=layout.hash_tokens)
+        hashes = list(hash_pages(salt, request.tokens[:num_tokens], page=layout.hash_tokens))
+        stride = layout.alignment // layout.hash_tokens
+        keys = [make_key(block_hash, layout.digest) for block_hash in hashes[stride - 1 :: stride]]
 
         async def has_all():
-            return sum(await store.contains(keys)) == len(keys)
+            return len(await store.find(keys)) == len(keys)
 
         await until(has_all, "the store to have the prompt")
 
