@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paceline.prefix_cache.blocks import CorruptRecordError, seal, unseal
+from paceline.prefix_cache.blocks import CorruptRecordError, make_header, unseal
 from paceline.prefix_cache.continuations import Continuation, ContinuationScope
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.keyspace import CONTINUATION_PREFIX, Keyspace
@@ -114,7 +114,7 @@ class RedisHistory:
     async def _publish(self, job: _PublishJob) -> None:
         record = job.completion.pack()
         keys = map(job.owner.make_key, job.completion.contexts)
-        self.counts.published += await self._store.put({key: seal(key, [record]) for key in keys})
+        self.counts.published += await self._store.put({key: (make_header(key, record), record) for key in keys})
 
     async def _fetch(self, job: _FetchJob) -> None:
         keys = list(map(job.owner.make_key, job.contexts))
