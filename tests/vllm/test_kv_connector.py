@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import grpc
 import pytest
+from paceline.engine.round_engine import BatchUpdate
 from paceline.prefix_cache.blocks import HEADER_BYTES, KEY_BYTES
 from paceline.prefix_cache.record import Record
 from paceline.v1 import verifier_pb2 as pb
@@ -179,3 +180,22 @@ async def test_a_drain_stores_the_committed_output_for_the_verifier_that_takes_o
         rest, _ = await second.generate(moved, expected[len(committed) :])
         assert second.tiers.counters()["redis"]["read"] == 2
     assert committed + rest == expected
+
+
+async def test_pages_are_held_while_they_are_copied_and_a_load_needs_the_blocks_before_it(target):
+    source, expected = target.request(max_tokens=1)
+    async with new_verifier(target, memory_bytes=1) as verifier:
+        await verifier.generate(source, expected)
+    cache = target.engine.block_cache
+    prefix, blocks = cache.new_prefix(source.cache_scope, source.tokens, ()), cache.layout.full_blocks(0, 3 * BLOCK)
+    target.engine.update(BatchUpdate(closed=list(target.engine._entries.by_id)))
+    target.engine.step()
+    assert prefix.read(blocks, [index << 20 for index in range(3)]) == 3
+    cache.start_copies()
+    assert prefix.count_in_use(3 * BLOCK) == 3 * BLOCK
+    cache.wait_for_copy()
+    prefix.finish_read()
+    assert (prefix.count_in_use(3 * BLOCK), prefix.count_resident(3 * BLOCK)) == (0, 3 * BLOCK)
+    target.forget()
+    prefix.begin_load(blocks[1:])
+    assert prefix.write(2, [0, 1 << 20]) == 0
