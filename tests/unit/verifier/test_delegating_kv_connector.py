@@ -1,6 +1,7 @@
 """The KV connector of a delegating verifier, on an engine whose cache is a dict. tests/vllm runs it on vLLM."""
 
 import asyncio
+import threading
 import time
 from collections import deque
 from contextlib import asynccontextmanager, contextmanager
@@ -69,8 +70,12 @@ class Engine(ScriptedRoundEngine):
     fails_requests: bool = False  # after it has cached their blocks
     prefill_token_s: float = PATIENCE_S
     copies: deque = field(default_factory=deque)  # the number of each that has not been awaited
-    num_launches: int = 0
+    may_publish: threading.Event = field(default_factory=threading.Event)
     arena = description = None
+
+    def __post_init__(self):
+        super().__post_init__()
+        self.may_publish.set()
 
     def cost_curve(self):
         return ((1, self.prefill_token_s),)
@@ -92,7 +97,7 @@ class Engine(ScriptedRoundEngine):
         return prefix
 
     def start_copies(self):
-        self.num_launches += 1
+        pass
 
     def queue_copy(self, num_blocks):
         self.transfers.append(num_blocks)
@@ -169,6 +174,7 @@ class Prefix:
         return count
 
     def finish_load(self, num_written):
+        assert self.engine.may_publish.wait(PATIENCE_S)
         if self.loading is not None:
             self.engine.num_held -= 1
             self.engine.loaded += self.written[:num_written]
@@ -408,6 +414,23 @@ async def test_a_prefix_in_memory_takes_one_copy_and_no_copy_keeps_pages_or_memo
         await until(lambda: not rig.engine.num_held)
         rig.tiers.memory.delete(list(rig.tiers.memory.keys()))
         assert rig.tiers.memory.allocate(Link(b"all", None, ARENA_BYTES - 4096)) is not None
+
+
+async def test_sessions_with_one_prefix_load_it_once_although_a_step_delays_its_publication(store):
+    engine = Engine()
+    store.responding.clear()
+    async with running(store, engine) as rig:
+        for name in "abc":
+            rig.verifier.open(source := opening(name, PROMPT), 0.0)
+            rig.executor.on_open(source)
+        await until(lambda: engine.num_held)
+        engine.may_publish.clear()
+        store.responding.set()
+        await until(lambda: len(rig.connector._loads) < 3)
+        await rig.connector._engine.new_prefix(next(iter(rig.connector._sessions.values())).prefix.chain).look_up()
+        engine.may_publish.set()
+        await until(lambda: not rig.connector._loads)
+    assert (engine.loaded, rig.tiers.counters()["store"]["read"]) == (names(PROMPT), 5)
 
 
 async def test_a_store_that_is_slower_than_the_prefill_is_not_waited_for(store):

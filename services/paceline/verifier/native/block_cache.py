@@ -56,7 +56,7 @@ def block_layout(blocks: Blocks) -> BlockLayout:
 class NativePrefix(PageLoad):
     """Implements ``EnginePrefix``."""
 
-    async def look_up(self) -> Residence:
+    async def look_up(self, *, after_loads: bool = False) -> Residence:
         return Residence(*self._count(self.chain.end))
 
     async def checkpoints(self, limits: Sequence[int]) -> Sequence[int]:

@@ -28,7 +28,7 @@ class WholeBlockPrefix(PageLoad):
         segments = {name: self._block_pages * num_bytes for name, num_bytes in self._page_bytes.items()}
         super().__init__(blocks, thread, Chain(page_layout(blocks, self._block_pages * PAGE, segments, facts), ledger))
 
-    async def look_up(self) -> Residence:
+    async def look_up(self, *, after_loads: bool = False) -> Residence:
         """Resident pages beyond the last checkpoint are read again, for their windows."""
         _, num_resumable = self._count(self.chain.end)
         return Residence(self.chain.align(num_resumable), self.chain.align(num_resumable))

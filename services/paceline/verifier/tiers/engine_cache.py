@@ -35,8 +35,8 @@ class LoadTarget(Protocol):
     @property
     def chain(self) -> Chain: ...
 
-    async def look_up(self) -> Residence:
-        """It does not wait for a step."""
+    async def look_up(self, *, after_loads: bool = False) -> Residence:
+        """With ``after_loads`` it is sure to see those that have finished, but may wait for a step."""
 
     def begin_load(self, blocks: Sequence[Block]) -> None:
         """Allocate these, and keep the resident prefix from being evicted. If they do not fit, nothing is written."""

@@ -71,9 +71,7 @@ class Loader:
             outcome.queued_s = time.monotonic() - started_s
             residence = await prefix.look_up()
         residence = await self._after_other_loads(prefix, residence)
-        resident = chain.full_blocks(0, residence.num_resident)
-        self._tiers.memory.use([link.key for link in links_of(resident)])
-        self._tiers.record_hits(chain.tenant, in_engine=len(resident), loaded=0)
+        self._tiers.record_hits(chain.tenant, in_engine=len(chain.full_blocks(0, residence.num_resident)), loaded=0)
         outcome.end = residence.num_resumable
         if outcome.end == chain.end:
             return
@@ -81,7 +79,7 @@ class Loader:
         has_ended = self._loading[first_hash] = asyncio.Event()
         try:
             if not await self._load(prefix, residence, outcome) and chain.layout.has_checkpoints:
-                await self._load(prefix, await prefix.look_up(), outcome)  # an earlier checkpoint may be intact
+                await self._load(prefix, await prefix.look_up(after_loads=True), outcome)  # an earlier checkpoint
             for other in prefix.other_layouts() if self._tiers.tiers and outcome.end < chain.end else ():
                 other.chain.update()
                 await self._load(other, await other.look_up(), outcome)
@@ -121,7 +119,7 @@ class Loader:
                     other_load := self._loading.get(chain.hash_at(end))
                 ):
                     await other_load.wait()
-                    residence = await prefix.look_up()
+                    residence = await prefix.look_up(after_loads=True)
         return residence
 
     async def _load(self, target: LoadTarget, residence: Residence, outcome: LoadOutcome) -> bool:

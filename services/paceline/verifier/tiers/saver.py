@@ -11,7 +11,7 @@ from functools import partial
 from paceline.engine.kv_cache.block_layout import Block
 from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
-from paceline.verifier.tiers.chain import KeyedBlock
+from paceline.verifier.tiers.chain import KeyedBlock, links_of
 from paceline.verifier.tiers.engine_cache import BlockRecords, Copied, EngineCache, EnginePrefix
 from paceline.verifier.tiers.errors import losing_only_hits
 from paceline.verifier.tiers.loader import LoadOutcome
@@ -72,7 +72,7 @@ class Saver:
             chain.update()
             start, session.saved_end = session.saved_end, max(session.saved_end, min(chain.align(end), chain.end))
             if session.num_seen is None:
-                self._apply_policy(session)
+                self._record_use(session)
             elif session.saved_end > max(start, len(chain.ledger.opening.tokens)):
                 self._reuse.record_new(chain, start)
             full = chain.full_blocks(start, session.saved_end)
@@ -105,8 +105,9 @@ class Saver:
             self._has_due.clear()
             self.save_due()
 
-    def _apply_policy(self, session: CachedSession) -> None:
+    def _record_use(self, session: CachedSession) -> None:
         chain, policy = session.prefix.chain, self._tiers.write_policy
+        self._tiers.memory.use([link.key for link in links_of(chain.full_blocks(0, session.loaded.end))])
         session.num_seen = 0
         if self._writers and policy is WritePolicy.SELECTIVE:
             session.num_seen = chain.align(max(session.loaded.end, self._reuse.record_use(chain)))

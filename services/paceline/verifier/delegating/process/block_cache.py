@@ -14,7 +14,9 @@ from paceline.verifier.delegating.process.channel import Sockets
 from paceline.verifier.tiers.chain import Chain
 from paceline.verifier.tiers.engine_cache import BlockRecords, Copied, LoadTarget, Residence
 
-Method = Literal["look_up", "checkpoints", "read", "begin_load", "write", "finish_load", "checkpoint_requests"]
+Method = Literal[
+    "look_up", "look_up_later", "checkpoints", "read", "begin_load", "write", "finish_load", "checkpoint_requests"
+]
 
 
 class Call(NamedTuple):
@@ -79,8 +81,9 @@ class RemotePrefix:
         self._is_known = False  # to the engine
         self._num_received = 0  # tokens
 
-    async def look_up(self) -> Residence:
-        return await self._call(Call("look_up", [self.chain.end]), lambda answer: Residence(*answer.numbers))
+    async def look_up(self, *, after_loads: bool = False) -> Residence:
+        call = Call("look_up_later" if after_loads else "look_up", [self.chain.end])
+        return await self._call(call, lambda answer: Residence(*answer.numbers))
 
     async def checkpoints(self, limits: Sequence[int]) -> Sequence[int]:
         """The engine first applies the updates that were sent."""

@@ -62,6 +62,8 @@ class BlockCacheServer:
         prefix = self._prefix(call)
         blocks = prefix.blocks
         match call.method:
+            case "look_up_later":
+                return submit(partial(self._look_up, call._replace(dropped=()))).result
             case "checkpoints":
                 positions = submit(lambda: list(map(blocks.count_resumable, call.numbers)))
                 return lambda: Answer(positions.result())
