@@ -38,6 +38,7 @@ from bench.lib.report import benchmark_run
 from bench.vllm_engine import servers
 from bench.vllm_engine.timed_device import PANEL_KEY, TOKENS, Panel, StepTimes, Usage
 
+PAGE = 32  # the smallest on a CPU
 PROMPT_TOKENS = 64
 WARM_UP_TOKENS = 128  # enough to show the size of the chunks
 MIN_SHARE = {StepTimes.H100: 0.97, StepTimes.FIXED: 0.9}
@@ -49,7 +50,7 @@ VLLM_ARGS = (
     "--max-model-len=2048",
     "--max-num-seqs=256",
     "--max-num-batched-tokens=8192",
-    "--block-size=32",  # the smallest on a CPU
+    f"--block-size={PAGE}",
 )
 
 
@@ -78,6 +79,14 @@ def save_head(folder: Path, model: Path) -> tuple[str, ...]:
     save_file({"unused": torch.zeros(1)}, folder / "model.safetensors")
     options = {"method": "eagle3", "model": str(folder), "num_speculative_tokens": 1}
     return f"--speculative-config={json.dumps(options)}", "--load-format=dummy"
+
+
+def device_args(panel: Panel, kv_tokens: int, max_context: int) -> tuple[str, ...]:
+    return (
+        f"--max-model-len={min(max_context, kv_tokens - 2 * PAGE)}",
+        f"--num-gpu-blocks-override={kv_tokens // PAGE}",
+        f"--additional-config={json.dumps({PANEL_KEY: str(panel.path)})}",
+    )
 
 
 def valid_texts(samples: list[servers.Sample]) -> list[bytes]:

@@ -84,14 +84,19 @@ async def complete(http: httpx.AsyncClient, prompt: Sequence[int], **options: An
     return response.json()
 
 
-async def usage_of(url: str, prompt: Sequence[int], **options: Any) -> Any:
-    """Unlike httpx, aiohttp makes a new client cheaply."""
-    async with (
-        aiohttp.ClientSession(url) as http,
-        http.post("/v1/completions", json=_body(prompt, **options)) as response,
-    ):
-        response.raise_for_status()
-        return (await response.json())["usage"]
+class FirstToken(NamedTuple):
+    seconds: float
+    cached_tokens: int
+
+
+async def time_first_token(url: str, prompt: Sequence[int]) -> FirstToken:
+    """Time a whole request for one token. Unlike httpx, aiohttp makes a new client cheaply."""
+    async with aiohttp.ClientSession(url) as http:
+        started_s = time.perf_counter()
+        async with http.post("/v1/completions", json=_body(prompt, max_tokens=1)) as response:
+            response.raise_for_status()
+            usage = (await response.json())["usage"]
+        return FirstToken(time.perf_counter() - started_s, usage["prompt_tokens_details"]["cached_tokens"])
 
 
 class Sample(NamedTuple):

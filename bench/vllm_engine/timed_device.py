@@ -14,6 +14,7 @@ from paceline.local.gpu.step_time import GpuModel
 from bench.vllm_engine.steps.models import QWEN3_8B
 
 STEP_S = 0.008
+SLOWDOWN = 50
 TOKENS = range(1000, 40000)  # ordinary tokens of the demo model's tokenizer
 HEAD_ACCEPTANCE = 0.8  # of each of a head's drafts
 PANEL_KEY = "timed_device_panel"  # in vLLM's additional_config
@@ -23,8 +24,11 @@ H100 = GpuModel(QWEN3_8B, CARDS["h100-sxm"])
 class StepTimes(IntEnum):
     FIXED = 0  # STEP_S
     H100 = 1  # our estimate for Qwen3-8B, by the step's rows and contexts
+    SLOW = 2  # a prefill at this speed makes Paceline prefer any load
 
     def step_s(self, num_rows: int, context_tokens: int) -> float:
+        if self is StepTimes.SLOW:
+            return SLOWDOWN * H100.step_s(num_rows, context_tokens)
         return STEP_S if self is StepTimes.FIXED else H100.step_s(num_rows, context_tokens)
 
 
@@ -68,11 +72,11 @@ class Panel:
         return Usage(*self._values[1:].tolist())
 
     @property
-    def prefilled_tokens(self) -> int:
-        """Of all devices that share this panel."""
+    def prefills(self) -> list[int]:
+        """The tokens of each prefill, on all devices that share this panel."""
         with self.path.with_suffix(".prefills").open("a+") as file:
             file.seek(0)
-            return sum(map(int, file))
+            return list(map(int, file))
 
     def record_prefill(self, num_tokens: int) -> None:
         os.write(self._prefills, b"%d\n" % num_tokens)

@@ -8,8 +8,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
+import torch
 from paceline.vllm_adapter.page_copies import BUFFER_BYTES, REPORT, CopierState, Transfer
 from paceline.vllm_adapter.step_inputs import NO_DRAFT, PlacedDraft, StepDrafts
 from vllm.v1.core.sched.output import SchedulerOutput
@@ -34,12 +36,12 @@ class PendingOutput(Future[Any]):
 
     def __init__(self, output: ModelRunnerOutput | None, ready_at_s: float = 0.0) -> None:
         super().__init__()
-        self._output = output
+        self.output = output
         self.ready_at_s = ready_at_s
 
     def result(self, timeout: float | None = None) -> Any:
         sleep_until(self.ready_at_s)
-        return self._output
+        return self.output
 
 
 class _TimedCopier:
@@ -50,6 +52,7 @@ class _TimedCopier:
         self._buffer_bytes = max(BUFFER_BYTES, max_block_bytes)
         with open(arena_path, "r+b") as arena:  # pinning allocates all of it
             self._arena = mmap.mmap(arena.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE)
+        np.frombuffer(self._arena, np.uint8).fill(1)  # a virtual disk may skip blocks of zeros
         self._pipe = os.open(pipe_paths[0], os.O_WRONLY)
         self._thread = ThreadPoolExecutor(1)
 
@@ -82,6 +85,12 @@ class TimedExecutor(UniProcExecutor):
         self._num_prefill_tokens: dict[str, int] = {}  # that remain
         self._with_logprobs: set[str] = set()
         self._sampled = PendingOutput(None)
+
+    def initialize_from_config(self, kv_cache_configs: list[Any]) -> None:
+        """Nothing touches the device's KV cache, so it need not take the host's memory."""
+        untouched = lambda size, device: torch.empty(size, dtype=torch.int8)  # noqa: E731
+        with mock.patch("vllm.v1.worker.utils._allocate_kv_cache_buffer", untouched):
+            super().initialize_from_config(kv_cache_configs)
 
     def compile_or_warm_up_model(self) -> list[Any]:
         return []

@@ -14,10 +14,8 @@ head that copies better; 1 with more agents; 0.97 with nothing to copy; and 1 wi
 """
 
 import asyncio
-import json
 import sys
 import tempfile
-import time
 from argparse import Namespace
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -33,18 +31,15 @@ from tokenizers import Tokenizer
 from bench.lib import stats, transcripts
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
-from bench.vllm_engine import pace, servers
-from bench.vllm_engine.agents import device, workloads
+from bench.vllm_engine import servers
+from bench.vllm_engine.agents import device, serving, workloads
 from bench.vllm_engine.agents.device import Controls, Drafts
 from bench.vllm_engine.agents.workloads import Turn, Workload
-from bench.vllm_engine.timed_device import PANEL_KEY, Panel
+from bench.vllm_engine.timed_device import Panel
 
 PARTS = ("transcripts", "random", "schema")
 MAX_FEW_AGENTS = 16
-PAGE = 32
-CONTEXT = 40_960
 HEADS = {Drafts.UNIFORM_HEAD: "a head at 80 %", Drafts.COPYING_HEAD: "a head at 95 % on copied text"}
-_EXECUTOR = "bench.vllm_engine.agents.executor"
 
 
 class Server(NamedTuple):
@@ -84,18 +79,21 @@ class Timing(NamedTuple):
 
 async def replay(server: Server, workload: Workload, drafts: Drafts, num_drafts: int = 0) -> Timing:
     salt = uuid4().hex
-    bodies = {turn.index: _body(turn, salt, workload) for turn in workload.turns}
+    bodies = {turn.index: serving.chat_body(turn, salt, workload) for turn in workload.turns}
     streams: dict[int, tuple[float, float, bytes]] = {}
 
     async def run_agent(turns: Sequence[Turn]) -> None:
         for turn in turns:
-            streams[turn.index] = await _stream(http, bodies[turn.index])
+            streams[turn.index] = await serving.stream(http, bodies[turn.index])
 
     connector, timeout = aiohttp.TCPConnector(limit=0), aiohttp.ClientTimeout(servers.TIMEOUT_S)
     async with aiohttp.ClientSession(server.url, connector=connector, timeout=timeout) as http:
         server.controls.set(drafts, num_drafts, is_instant=True)
         await asyncio.gather(
-            *(_stream(http, _body(turns[0], salt, workload, max_tokens=1)) for turns in workload.agents)
+            *(
+                serving.stream(http, serving.chat_body(turns[0], salt, workload, max_tokens=1))
+                for turns in workload.agents
+            )
         )
         server.controls.set(drafts, num_drafts)
         before = server.panel.usage
@@ -111,39 +109,6 @@ async def replay(server: Server, workload: Workload, drafts: Drafts, num_drafts:
     decoding_s = sum(seconds for seconds, _, _ in streams.values())
     whole_s = sum(seconds for _, seconds, _ in streams.values())
     return Timing(num_tokens / decoding_s, num_tokens / whole_s, 1e3 * usage.device_s / usage.num_steps, texts)
-
-
-def _body(turn: Turn, salt: str, workload: Workload, max_tokens: int = 0) -> bytes:
-    body = {
-        "model": servers.MODEL_NAME,
-        "messages": turn.messages,
-        "max_tokens": max_tokens or device.FIRST_ANSWER + turn.index,
-        "temperature": 0,
-        "chat_template_kwargs": {"enable_thinking": False},
-        "cache_salt": f"{salt}-{turn.scope}",
-        "stream": True,
-        "stream_options": {"include_usage": True},
-    }
-    return json.dumps(body | ({} if max_tokens else workload.options)).encode()
-
-
-async def _stream(http: aiohttp.ClientSession, body: bytes) -> tuple[float, float, bytes]:
-    """Return the seconds since the first text and since the request, and the events. They are parsed afterwards."""
-    started_s = time.perf_counter()
-    async with http.post("/v1/chat/completions", data=body, headers={"Content-Type": "application/json"}) as response:
-        if not response.ok:
-            raise RuntimeError(f"{response.url} answered {response.status}: {await response.text()}")
-        head = b""
-        async for line in response.content:
-            head += line
-            if line.startswith(b"data: {") and any(
-                one["delta"].get("content") for one in json.loads(line[6:])["choices"]
-            ):
-                break
-        first_s = time.perf_counter()
-        rest = await response.content.read()
-    ended_s = time.perf_counter()
-    return ended_s - first_s, ended_s - started_s, head + rest
 
 
 async def measure_case(case: Case, ours: Server, theirs: Server) -> bool:
@@ -200,41 +165,20 @@ async def both_servers(
 ) -> AsyncIterator[tuple[Server, Server]]:
     panels = Panel(logs / "paceline.panel"), Panel(logs / "vllm.panel")
     controls = [Controls(panel.path) for panel in panels]
-    pace.save_head(head := model.with_name("head"), model)
-
-    def args_with(panel: Panel) -> tuple[str, ...]:
-        device.save_answers(panel.path, answers)
-        return (
-            *arguments.vllm_arg,
-            *pace.VLLM_ARGS,
-            f"--distributed-executor-backend={_EXECUTOR}.ReplayExecutor",
-            f"--max-model-len={CONTEXT}",
-            f"--num-gpu-blocks-override={device.KV_TOKENS // PAGE}",
-            f"--additional-config={json.dumps({PANEL_KEY: str(panel.path)})}",
-            "--load-format=dummy",
-            "--spec-method=eagle3",
-            f"--spec-model={head}",
-        )
-
-    settings = (f"verifier.engine.model_id={servers.MODEL_NAME}", *arguments.set)
-    spec = ClusterSpec(
-        model=str(model), engine="vllm", engine_args=args_with(panels[0]), settings=settings, log_dir=logs
+    ours, theirs = (
+        (*arguments.vllm_arg, *serving.engine_args(model, panel, answers, device.KV_TOKENS)) for panel in panels
     )
-    lengths = f"--spec-tokens={workloads.MAX_DRAFTS}", f"--scheduler-cls={_EXECUTOR}.ControlledScheduler"
+    settings = (f"verifier.engine.model_id={servers.MODEL_NAME}", *arguments.set)
+    spec = ClusterSpec(model=str(model), engine="vllm", engine_args=ours, settings=settings, log_dir=logs)
     async with (
         LocalCluster(spec) as cluster,  # first, because it times its steps
-        servers.vllm_serve(model, (*args_with(panels[1]), *lengths), logs / "vllm.log") as url,
+        servers.vllm_serve(model, (*theirs, *serving.RIVAL_ARGS), logs / "vllm.log") as url,
     ):
         yield Server(cluster.http_url, panels[0], controls[0]), Server(url, panels[1], controls[1])
 
 
 async def measure(arguments: Namespace, model: Path, logs: Path) -> bool:
-    files = transcripts.agent_tokenizer_files()
-    tokenizer = Tokenizer.from_buffer(files["tokenizer.json"])
-    [end] = tokenizer.encode(transcripts.END).ids
-    pace.save_model(
-        model, files, vocab_size=tokenizer.get_vocab_size(), max_position_embeddings=CONTEXT, eos_token_id=end
-    )
+    tokenizer = serving.save_models(model)
     cases = make_cases(arguments, tokenizer)
     answers: list[device.Answer] = []
     for case in cases:

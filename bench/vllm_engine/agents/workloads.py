@@ -78,6 +78,9 @@ class Transcripts:
         schema = {"type": "json_schema", "json_schema": {"name": "call", "schema": CALL_SCHEMA}}
         return Workload(agents, {"response_format": schema} if only_calls else {})
 
+    def conversations(self) -> Iterator[list[Turn]]:
+        return map(self._turns_of, range(len(self._conversations)))
+
     def has_calls(self) -> bool:
         return any(_CALL.search(message["content"]) for message in self._conversations[0])
 

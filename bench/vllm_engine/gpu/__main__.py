@@ -8,6 +8,7 @@ The draft model's steps are timed alone too, as a waiting round runs them and as
 Correctness, which --check requires: with each drafter, plain vLLM finds every greedy and seeded token to be its own
 sample up to rounding, drafts are accepted, a grammar is obeyed, and no process crashes. Requests that overfill the KV
 cache complete. With a head, and with a hybrid model, a restarted verifier loads a prompt from the cache tiers.
+Hits in host memory are timed against computing, and their copies leave no process with a context on a second GPU.
 Speed, which --check-speed requires: without drafts, Paceline has at least 0.95 of plain vLLM's
 throughput in every case. `paceline advise --gpu-report` reads the output.
 """
@@ -47,7 +48,7 @@ from bench.vllm_engine.gpu.setups import (
     vllm_args,
     with_redis,
 )
-from bench.vllm_engine.gpu.shared_cache import check_restart
+from bench.vllm_engine.gpu.shared_cache import check_host_memory, check_restart
 from bench.vllm_engine.gpu.timing import NO_DRAFTS, PLAIN, Rates, Workload, compare
 from bench.vllm_engine.gpu.verdicts import Verdicts, conclude
 
@@ -170,6 +171,8 @@ def make_parser() -> ArgumentParser:
     )
     add("--head", type=speculative_config, metavar="JSON", help="vLLM's --speculative-config (default: that drafter)")
     add("--hybrid-model", default="Qwen/Qwen3.5-0.8B", help="for the cache tiers, or empty (default: %(default)s)")
+    timed = SampleSize("Qwen/Qwen3-8B", quick="")
+    add("--cache-model", default=timed, help="for timing a hit in host memory, or empty (default: %(default)s)")
     add("--draft-device", default="cuda", help="device of Paceline's draft worker (default: %(default)s)")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for Paceline; may be repeated")
     add("--vllm-arg", action="append", default=[], metavar="ARG", help="an argument for vLLM; may be repeated")
@@ -179,6 +182,7 @@ def make_parser() -> ArgumentParser:
         ("--burst", SampleSize(256, quick=4), "requests that fill the memory"),
         ("--repeats", SampleSize(3, quick=1), "timings per case"),
         ("--prompts", SampleSize(6, quick=1), "prompts whose responses are scored"),
+        ("--cache-tokens", SampleSize(4096, quick=256), "length of the prompts of --cache-model"),
         ("--max-tokens", SampleSize(256, quick=8), "tokens per response"),
     ):
         add(flag, type=positive, default=default, help=f"{meaning} (default: %(default)s)")
@@ -204,6 +208,8 @@ def main() -> int:
             verdicts.append(asyncio.run(comparison.run([setup for setup in setups if setup.spec.model == model])))
         if arguments.hybrid_model:
             verdicts.append(asyncio.run(check_hybrid(arguments)))
+        if arguments.cache_model:
+            verdicts.append(Verdicts(correct=asyncio.run(check_host_memory(arguments)), fast=None))
         return conclude(verdicts, check=arguments.check, check_speed=arguments.check_speed)
 
 

@@ -1,19 +1,67 @@
-"""Checks that a prompt which one verifier computed is loaded by the one that replaces it."""
+"""Times hits in host memory, and checks that a verifier loads a prompt which its predecessor computed."""
 
 import asyncio
 import random
 import signal
+import subprocess
+from argparse import Namespace
+from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 
+import torch
 from paceline.local.cluster import LocalCluster
 from paceline_client import AsyncClient, Generation
 
 from bench.lib import stats
 from bench.vllm_engine import servers
+from bench.vllm_engine.gpu.setups import base_spec
 
 VERIFIER = "verifier-0"
 MAX_TOKENS = 16
 MIN_LOADED = 0.5  # a hybrid model's block may be a quarter of the prompt
+PAGE = 32
+NUM_PROMPTS = 8  # which take turns on an engine that holds two
+MAX_HIT_RATIO = 0.4
+
+
+async def check_host_memory(arguments: Namespace) -> bool:
+    """The time of a hit is only a goal, since it depends on the card and on its bus."""
+    print(f"starting {arguments.cache_model}", flush=True)
+    length = arguments.cache_tokens
+    spec = replace(base_spec(arguments), model=arguments.cache_model).with_engine_args(
+        f"--max-model-len={length + PAGE}",
+        f"--block-size={PAGE}",
+        f"--num-gpu-blocks-override={2 * length // PAGE + 4}",
+    )
+    prompts = [random.SystemRandom().choices(range(100, 200), k=length) for _ in range(1 + NUM_PROMPTS)]
+    others = await asyncio.to_thread(_gpus_by_process)
+    async with LocalCluster(spec) as cluster:
+        await servers.time_first_token(cluster.http_url, prompts.pop())  # a warm-up
+        computed, loaded = [
+            [await servers.time_first_token(cluster.http_url, one) for one in prompts] for _ in range(2)
+        ]
+        gpus = await asyncio.to_thread(_gpus_by_process)
+    computed_s, loaded_s = ([hit.seconds for hit in hits] for hits in (computed, loaded))
+    share = sum(hit.cached_tokens for hit in loaded) / (NUM_PROMPTS * length)
+    print(f"host memory: ms to the first token {stats.millis(loaded_s)}, and {stats.millis(computed_s)} if computed")
+    print(f"host memory: {share:.0%} of the prompts were loaded")
+    label = "host memory: first token after a hit, against computing"
+    met = stats.goal_at_most(label, stats.ratio(loaded_s, computed_s), MAX_HIT_RATIO)
+    ours = [count for process, count in gpus.items() if process not in others]
+    if len(ours) < 2:
+        print("host memory: no ranks' contexts were compared; that needs --vllm-arg=--tensor-parallel-size=2")
+        return met
+    return stats.bars({"host memory: no rank has a context on another's GPU": max(ours) == 1}) and met
+
+
+def _gpus_by_process() -> Counter[str]:
+    """Count the GPUs on which each process has a context. In a container, nvidia-smi may list none."""
+    if not torch.cuda.is_available():
+        return Counter()
+    command = ["nvidia-smi", "--query-compute-apps=pid", "--format=csv,noheader"]
+    output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=servers.STOP_GRACE_S).stdout
+    return Counter(filter(str.isdigit, output.split()))
 
 
 async def check_restart(name: str, cluster: LocalCluster, client: AsyncClient, tolerance: float) -> bool:
