@@ -8,30 +8,31 @@ block of the first prompt.
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import NamedTuple
 
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
-from paceline.prefix_cache.blocks import Buffer, Record
 from paceline.prefix_cache.disk_store import DiskStore
 from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.redis_store import RedisBlockStore
 from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.prefix_cache.store import Store
-from paceline.prefix_cache.tiers import TieredCache, WritePolicy
+from paceline.prefix_cache.tiers import TieredCache
 from paceline.redis_client.client import RedisClient
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.text.codec import TextCodec
 from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, Proposal, SessionOpen, Verdict, VerifyTask
 from paceline.types.params import SamplingParams
 from paceline.types.workers import CacheTier
-from paceline.verifier.native.kv_connector import KvConnector
+from paceline.verifier.native.block_cache import NativeBlockCache
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.tiers.connector import KvConnector
 
-from bench.lib.polling import wait_until
+from bench.lib.polling import TIMEOUT_S
 from bench.lib.progress import progress
 
 SLOWDOWN = 2.0  # load time over compute time
@@ -54,13 +55,13 @@ class SlowStore:
     async def contains(self, keys: Sequence[bytes]) -> list[bool]:
         return await self._store.contains(keys)
 
-    async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
-        records = await self._store.fetch(keys)
-        await asyncio.sleep(self.delay_per_byte_s * sum(len(record) for record in records if record is not None))
-        return records
+    async def fetch(self, records: Sequence[Record]) -> list[bool]:
+        is_found = await self._store.fetch(records)
+        await asyncio.sleep(self.delay_per_byte_s * sum(len(record.data) for record in compress(records, is_found)))
+        return is_found
 
-    async def put(self, key: bytes, record: Record, parent: bytes | None) -> bool:
-        return await self._store.put(key, record, parent)
+    async def put(self, records: Sequence[Record]) -> list[bool]:
+        return await self._store.put(records)
 
     async def delete(self, keys: Sequence[bytes]) -> None:
         await self._store.delete(keys)
@@ -93,12 +94,15 @@ class StandaloneVerifier:
         blocks = self._engine.blocks
         return len(prompt) // blocks.tokens * sum(blocks.segments.values())
 
-    async def first_token(self, prompt: Sequence[int], tiers: TieredCache) -> TimedOutput:
-        """Time the first token, then clear the engine's KV cache."""
+    async def first_token(self, prompt: Sequence[int], tiers: TieredCache, *, store: bool = False) -> TimedOutput:
+        """Time the first token, then clear the engine's KV cache. ``store`` first writes the prompt to the stores."""
         self._num_requests += 1
         session_id = f"s{self._num_requests}"
         load_finished = asyncio.Event()
-        connector = KvConnector(self._verifier, self._engine.blocks, self._thread, tiers, wake=load_finished.set)
+        cache = NativeBlockCache(self._engine.blocks, self._thread)
+        connector = KvConnector(
+            self._verifier, cache, tiers, token_s=self._verifier.prefill_token_s, wake=load_finished.set
+        )
         sampling = SamplingParams(temperature=0.0, max_tokens=2, ignore_eos=True)
         started = time.monotonic()
         opening = SessionOpen(
@@ -110,7 +114,7 @@ class StandaloneVerifier:
             sampling=sampling,
         )
         self._verifier.open(opening, started)
-        connector.start_load(opening)
+        connector.on_open(opening)
         fence = Fence(session_id, INCARNATION, 1, 1, len(prompt), PrefixDigest(prompt).value)
         self._verifier.submit("bench", VerifyTask(fence, Proposal((), "none"), NO_TRACE), started)
         while True:
@@ -120,13 +124,13 @@ class StandaloneVerifier:
                 continue
             result = await self._thread.run(partial(self._engine.step, plan))
             served = self._verifier.complete(plan, result, time.monotonic())
-            connector.save_new_blocks(plan)
             if served.results:
                 break
         ttft_s = time.monotonic() - started
         outcome = served.results[0].outcome
         assert isinstance(outcome, Verdict), outcome
-        await self._thread.run(lambda: None)  # waits for the block copies that are queued on the engine's thread
+        if store:
+            await connector.flush(TIMEOUT_S)
         self._verifier.release(session_id, 1)
         # Reserving every page evicts the cached ones.
         assert self._engine.reserve("all", self._engine.info.kv_tokens), "another session still holds KV pages"
@@ -141,8 +145,10 @@ async def measure(
     thread = ComputeThread("engine")
     spec = EngineSpec(model=model, threads=threads, kv_tokens=kv_tokens)
     verifier = await thread.run(lambda: StandaloneVerifier(thread, load_engine(spec)))
+    client = RedisClient(url, budget_s=TIMEOUT_S)
+    await client.start()
     stores: dict[str, Store] = {
-        "redis": RedisBlockStore(RedisClient(url)),
+        "redis": RedisBlockStore(client),
         "folder": DiskStore([SegmentFolder(Path(folder), budget_bytes=BUDGET_BYTES)]),
     }
     slow_stores = {name: SlowStore(store) for name, store in stores.items()}
@@ -173,14 +179,6 @@ async def measure(
 
 async def fill_stores(verifier: StandaloneVerifier, prompt: Sequence[int], stores: Mapping[str, Store]) -> None:
     """Compute a prompt and write its blocks to every store."""
-    cache = TieredCache(MemoryTier(BUDGET_BYTES), stores, write=WritePolicy.THROUGH, max_queued_bytes=BUDGET_BYTES)
-    writer = asyncio.create_task(cache.run())
-    await verifier.first_token(prompt, cache)
-    num_blocks = cache.memory.counts.kept
-    await wait_until(
-        lambda: all(tier.counts.written + tier.counts.refused == num_blocks for tier in cache.tiers),
-        "all blocks to be written",
-    )
-    writer.cancel()
-    with suppress(asyncio.CancelledError):
-        await writer
+    cache = TieredCache(MemoryTier(1), stores)
+    await verifier.first_token(prompt, cache, store=True)
+    assert all(tier.counts.written and not tier.counts.refused for tier in cache.tiers), cache.counters()
