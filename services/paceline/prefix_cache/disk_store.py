@@ -278,17 +278,20 @@ class _IOPool:
             if self._queued_bytes and num_bytes and self._queued_bytes + num_bytes > self._max_queued_bytes:
                 return None
             self._queued_bytes += num_bytes
+        # A cancelled job stays queued while the disk hangs, and must not keep its records' memory.
+        pending = [work]
         try:
-            job = self._executor.submit(work)
+            job = self._executor.submit(lambda: pending[0]())
         except RuntimeError:  # closed
             return None
-        job.add_done_callback(partial(self._on_done, num_bytes))
+        job.add_done_callback(partial(self._on_done, num_bytes, pending))
         return asyncio.wrap_future(job)
 
     def close(self) -> None:
         self._executor.shutdown(wait=False, cancel_futures=True)
 
-    def _on_done[T](self, num_bytes: int, _: Future[T]) -> None:
+    def _on_done[T](self, num_bytes: int, pending: list[Callable[[], T]], _: Future[T]) -> None:
+        pending.clear()
         with self._lock:
             self._queued_bytes -= num_bytes
 

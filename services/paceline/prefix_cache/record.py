@@ -44,7 +44,7 @@ class Record:
 
     def __init__(self, key: bytes, payload_bytes: int, pages: memoryview | None = None, offset: int = 0) -> None:
         self.key = key
-        self.pages = memoryview(mmap.mmap(-1, footprint(payload_bytes))) if pages is None else pages
+        self.pages = memoryview(mmap.mmap(-1, footprint(payload_bytes), mmap.MAP_PRIVATE)) if pages is None else pages
         self.data = self.pages[FRAME_BYTES : PAYLOAD_OFFSET + payload_bytes]  # the header and the payload
         self.payload_offset = offset + PAYLOAD_OFFSET
         self.is_filled = False

@@ -165,34 +165,43 @@ class Tier:
                 self._queued_bytes -= len(self._queue.popleft().pages)
 
     async def _allocate_in_turn(self, links: Sequence[Link], limit_s: float) -> list[Record] | None:
-        """Wait until another read may start. Return None if one times out meanwhile, or no memory becomes free."""
-        num_late = self.counts.late
-        for _ in range(math.ceil(limit_s / MEMORY_POLL_S)):
-            while self.speed.num_in_flight >= self.speed.depth.value:
-                await self._read_ended.wait()
-            if self.counts.late > num_late:
-                break
-            if len(records := list(filter(None, map(self._memory.allocate, links)))) == len(links):
-                return records
-            del records
-            await asyncio.sleep(MEMORY_POLL_S)
+        """Wait until another read may start, and memory is free. Return None if a read times out meanwhile.
+
+        The wait has its own limit, because the reads ahead may have a far longer one.
+        """
+        speed, num_late = self.speed, self.counts.late
+        queue_s = self.num_loads * (speed.depth.value + 1) * speed.seconds(total_bytes(links))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(queue_s + limit_s):
+                while self.counts.late == num_late:
+                    if speed.num_in_flight >= speed.depth.value:
+                        await self._read_ended.wait()
+                    elif records := self._allocate_all(links):
+                        return records
+                    else:
+                        await asyncio.sleep(MEMORY_POLL_S)
         return None
+
+    def _allocate_all(self, links: Sequence[Link]) -> list[Record] | None:
+        records = list(filter(None, map(self._memory.allocate, links)))
+        return records if len(records) == len(links) else None
 
     async def _fetch(self, records: Sequence[Record], limit_s: float) -> list[bool]:
         started = self._clock()
         mark = self.speed.start_read(started)
         is_found = [False] * len(records)
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(limit_s) as timeout:
-                    is_found = await self._guarded(self._store.fetch(records), is_found)
+            # A name for the timeout would tie a cancelled task, this frame and the records' memory into a cycle.
+            async with asyncio.timeout(limit_s):
+                is_found = await self._guarded(self._store.fetch(records), is_found)
+        except TimeoutError:
+            self.counts.late += len(records)
         finally:
             expected = sum(len(record.data) for record in records)
             received = sum(len(record.data) for record in compress(records, is_found))
             self.speed.end_read(mark, self._clock(), received if 2 * received >= expected else 0)
             self._read_ended.set()
             self._read_ended.clear()
-        self.counts.late += len(records) * timeout.expired()
         seconds = self._clock() - started
         if 2 * received < expected and 2 * seconds > limit_s:  # a plain miss would have returned sooner
             self.speed.record_timeout(expected, seconds)

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequenc
 from contextlib import aclosing
 from dataclasses import asdict, dataclass, field
 from enum import Enum
-from itertools import islice, takewhile
+from itertools import takewhile
 from typing import NamedTuple
 
 from paceline.prefix_cache.memory import MemoryTier
@@ -301,9 +301,9 @@ class TieredCache:
 def _batch(links: Sequence[Link], start: int, max_bytes: int) -> Sequence[Link]:
     """Return at least one block: a record, and the optional ones after it."""
     end, num_bytes = start + 1, links[start].payload_bytes
-    for link in islice(links, end, None):
-        num_bytes += link.payload_bytes
-        if num_bytes > max_bytes and not link.is_optional:
+    while end < len(links):
+        num_bytes += links[end].payload_bytes
+        if num_bytes > max_bytes and not links[end].is_optional:
             break
         end += 1
     return links[start:end]

@@ -1,18 +1,21 @@
 """The tiered cache: store selection, writes and the choice to recompute."""
 
 import asyncio
+import mmap
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
+import pytest
+from paceline.prefix_cache.arena import Arena
 from paceline.prefix_cache.blocks import make_key, make_layout_digest
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.record import Link, Record, footprint
 from paceline.prefix_cache.tier import CHECKED_KEYS, Tier
-from paceline.prefix_cache.tiers import MAX_PROBE_INTERVAL_S, PrefixMatch, Price, TieredCache, WritePolicy
+from paceline.prefix_cache.tiers import FREE, MAX_PROBE_INTERVAL_S, PrefixMatch, Price, TieredCache, WritePolicy
 from paceline.types.workers import CacheTier
 
-from tests.waiting import FOREVER_S, until
+from tests.waiting import FOREVER_S, bounded, until
 
 LAYOUT = make_layout_digest("tests")
 PAYLOAD_BYTES = 100
@@ -188,6 +191,72 @@ async def test_another_store_takes_over_from_a_slow_or_incomplete_one() -> None:
     found = await cache.find(LINKS, Price(6.0))
     del forgetful.records[KEYS[2]]
     assert await payloads(cache, found) == PAYLOADS
+
+
+def measured(clock: Clock, record_s: float) -> tuple[SlowStore, TieredCache]:
+    """Return a slow store whose speed the cache knows."""
+    slow = SlowStore(clock, record_s)
+    cache = TieredCache(MemoryTier(1), {"slow": slow}, clock=clock)
+    cache.tiers[0].speed.record_probe(len(VALUES[0]), record_s)
+    return slow, cache
+
+
+@pytest.mark.parametrize(("slack_s", "counts"), [(0.0, {0}), (1.0, {0}), (5.0, {2, 3, 4}), (13.0, {6})])
+async def test_a_slow_store_is_read_while_the_engine_could_not_begin(slack_s: float, counts: set[int]) -> None:
+    _, cache = measured(Clock(), record_s=2.0)
+    read = await payloads(cache, await cache.find(LINKS, Price(1.0, slack_s)))
+    assert len(read) in counts
+    assert read == PAYLOADS[: len(read)]
+
+
+@pytest.mark.parametrize(("recompute_s", "slack_s", "count"), [(1, 5, 0), (5, 0, 0), (5, 9, 6), (14, 0, 6)])
+async def test_an_indivisible_load_begins_only_if_all_of_it_pays(recompute_s: int, slack_s: int, count: int) -> None:
+    _, cache = measured(Clock(), record_s=2.0)
+    found = await cache.find(LINKS, Price(recompute_s, slack_s, is_indivisible=True))
+    assert await payloads(cache, found) == PAYLOADS[:count]
+
+
+@pytest.mark.parametrize("is_indivisible", [False, True])
+async def test_a_store_that_slows_down_late_still_finishes_an_indivisible_load(is_indivisible: bool) -> None:
+    slow, cache = measured(Clock(), record_s=1.0)
+    count = 0
+    async for batch in cache.read(await cache.find(LINKS, Price(12.0, is_indivisible=is_indivisible)), "tenant"):
+        count += len(batch)
+        slow.record_s = 8.0
+    assert (count == len(LINKS)) == is_indivisible
+
+
+async def test_a_request_does_not_wait_for_the_limit_of_a_patient_read_ahead_of_it() -> None:
+    stuck = DictStore(6)
+    stuck.delay_s = FOREVER_S
+    tier = only_tier(stuck)
+    patient = asyncio.create_task(tier.read(LINKS[:1], FOREVER_S))
+    await until(lambda: tier.speed.num_in_flight)
+    assert await bounded(tier.read(LINKS[1:2], 0.01)) == [None]
+    patient.cancel()
+
+
+async def test_a_read_waits_for_memory_within_its_limit() -> None:
+    memory = MemoryTier(1, Arena(mmap.mmap(-1, footprint(PAYLOAD_BYTES))))
+    [tier] = TieredCache(memory, {"store": DictStore(6)}).tiers
+    held = [memory.allocate(LINKS[0])]
+    assert await bounded(tier.read(LINKS[:1], 0.01)) == [None]
+    asyncio.get_running_loop().call_later(0.01, held.clear)
+    (record,) = await bounded(tier.read(LINKS[:1], FOREVER_S))
+    assert record.payload == PAYLOADS[0]
+
+
+async def test_concurrent_loads_share_the_depth_of_a_store() -> None:
+    class Counting(DictStore):
+        async def fetch(self, records: Sequence[Record]) -> list[bool]:
+            in_flight.append(cache.tiers[0].speed.num_in_flight)
+            return await super().fetch(records)
+
+    in_flight: list[int] = []
+    cache = TieredCache(MemoryTier(1), {"store": Counting(6)}, clock=Clock())
+    matches = [await cache.find(LINKS, FREE) for _ in range(5)]
+    assert await asyncio.gather(*(payloads(cache, found) for found in matches)) == [PAYLOADS] * 5
+    assert max(in_flight) == 1
 
 
 async def test_a_corrupt_block_ends_the_read_and_is_replaced() -> None:
