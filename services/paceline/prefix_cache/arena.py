@@ -20,6 +20,8 @@ class Arena:
     """Best fit with coalescing, which also reuses memory before it touches more. Only one thread may allocate."""
 
     def __init__(self, memory: mmap.mmap, region_bytes: int = REGION_BYTES) -> None:
+        if hasattr(mmap, "MADV_DONTDUMP"):  # a core dump would hold tenants' KV data, and could fill the disk
+            memory.madvise(mmap.MADV_DONTDUMP)
         self._memory = np.frombuffer(memory, np.uint8)
         self._region_bytes = region_bytes
         self._released: deque[tuple[int, int]] = deque()  # starts and ends; any thread may append

@@ -281,7 +281,7 @@ class _IOPool:
         # A cancelled job stays queued while the disk hangs, and must not keep its records' memory.
         pending = [work]
         try:
-            job = self._executor.submit(lambda: pending[0]())
+            job = self._executor.submit(lambda: pending[0]())  # noqa: PLW0108 - looks it up only when it runs
         except RuntimeError:  # closed
             return None
         job.add_done_callback(partial(self._on_done, num_bytes, pending))

@@ -3,6 +3,8 @@
 import ctypes
 import mmap
 import random
+import re
+import sys
 import threading
 from itertools import groupby
 from pathlib import Path
@@ -85,6 +87,14 @@ def test_another_mapping_of_the_file_finds_a_payload_at_its_offset(tmp_path: Pat
     for record, payload in zip(records, (b"first", b"other"), strict=True):
         record.payload[:] = payload
     assert [path.read_bytes()[record.payload_offset :][:5] for record in records] == [b"first", b"other"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_a_core_dump_leaves_the_arena_out(tmp_path: Path) -> None:
+    (path := tmp_path / "arena").write_bytes(bytes(PAGE_BYTES))
+    _arena = Arena.shared(str(path), populate=False)
+    flags = re.search(rf"{re.escape(str(path))}\n.*?VmFlags:([^\n]*)", Path("/proc/self/smaps").read_text(), re.DOTALL)
+    assert "dd" in flags[1].split()
 
 
 @pytest.mark.parametrize("is_from_store", [False, True])
