@@ -11,6 +11,7 @@ from paceline.types.table_sizes import TRACKED_BLOCKS
 
 DEFAULT_CACHE_BYTES = 1 << 30  # of the memory tier without a GPU
 TRANSIT_BYTES = 512 << 20  # beyond the memory tier's capacity, for blocks that are being read or written
+PINNED_BYTES_PER_S = 512 << 20  # a low estimate of how fast a GPU pins that tier, for the time limits of a start
 
 
 class CaptureConfig(StrictConfig):
@@ -37,7 +38,10 @@ class CacheConfig(StrictConfig):
 
     memory_bytes: int | None = Field(None, ge=0)
     """Capacity of the host memory tier. 0 disables all tiers. Null means 1 GiB, or on vLLM with a GPU, that GPU's share
-    of the free memory."""
+    of the free memory, up to 8 times its KV cache."""
+    keep_free_bytes: int = Field(0, ge=0)
+    """Memory that other programs have yet to take, which that share leaves out. `serve` sets it for its other
+    processes and its Redis."""
     tenant_bytes: int | None = Field(None, ge=1)
     """Per-tenant limit in the memory tier, enforced by LRU eviction. Null means no limit."""
     redis: str = ""

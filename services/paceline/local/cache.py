@@ -23,6 +23,10 @@ NAME = "cache"
 OWN = "own"
 CHECK_TIMEOUT_S = 2.0
 MAX_FOLDER_BYTES = 16 << 30
+MAX_GPU_FOLDER_BYTES = 128 << 30  # this and the next: for vLLM on GPUs, whose models take far more for each token
+MAX_GPU_REDIS_BYTES = 64 << 30
+REDIS_BYTES = 1 << 30
+_MEMORY_DIVISOR = 8
 MIN_FOLDER_BYTES = 256 << 20
 _DISK_DIVISOR = 4  # by default the folder takes at most a quarter of the free disk space
 
@@ -33,15 +37,21 @@ class CacheSection(StrictConfig):
     redis: str = OWN
     """Redis server. `own` starts one with the cluster. A redis://, rediss://, redis+sentinel:// or unix:// URL, with
     user and password, selects an existing one. Empty disables it."""
-    redis_bytes: int = Field(1 << 30, ge=1 << 24)
-    """Memory limit of the server that `own` starts."""
+    redis_bytes: int = Field(REDIS_BYTES, ge=1 << 24)
+    """Memory limit of the server that `own` starts. With vLLM on GPUs, the default is an eighth of the free memory,
+    from 1 to 64 GiB."""
     folder: str = Field(default_factory=lambda: str(cache_root() / "prefixes"))
     """Folder of the disk tier, which persists across runs. Empty disables it."""
     folder_bytes: int | None = Field(None, ge=1 << 26)
-    """Size limit of the folder. Defaults to 16 GiB or a quarter of the free disk space, whichever is less."""
+    """Size limit of the folder. Defaults to a quarter of the free disk space, up to 16 GiB, or up to 128 GiB with vLLM
+    on GPUs."""
 
 
-def default_folder_bytes(path: str) -> int:
+def gpu_redis_bytes(available: int) -> int:
+    return min(max(REDIS_BYTES, available // _MEMORY_DIVISOR), MAX_GPU_REDIS_BYTES)
+
+
+def default_folder_bytes(path: str, max_bytes: int = MAX_FOLDER_BYTES) -> int:
     """Return the default size limit of a cache folder, which need not exist yet. Raises OSError if it is unusable."""
     folder = Path(os.path.expanduser(path)).absolute()
     existing = next(parent for parent in (folder, *folder.parents) if parent.exists())
@@ -49,7 +59,7 @@ def default_folder_bytes(path: str) -> int:
         raise PermissionError(f"{folder}: expected a folder with write permission")
     files = os.scandir(folder) if existing == folder else ()
     used_bytes = sum(entry.stat().st_size for entry in files if entry.is_file(follow_symlinks=False))
-    budget = min(MAX_FOLDER_BYTES, (used_bytes + shutil.disk_usage(existing).free) // _DISK_DIVISOR)
+    budget = min(max_bytes, (used_bytes + shutil.disk_usage(existing).free) // _DISK_DIVISOR)
     if budget < MIN_FOLDER_BYTES:
         raise OSError(f"{folder}: expected {_DISK_DIVISOR * MIN_FOLDER_BYTES >> 20} MiB free on its disk, got less")
     return budget
@@ -74,12 +84,13 @@ class SharedCache:
         self._server: ManagedRedis | None = None
         self._check: asyncio.Task[None] | None = None
 
-    async def start(self) -> None:
+    async def start(self, *, on_gpus: bool = False) -> None:
         """Return once the locations are known. The server is launched or checked in the background."""
         section = self._section
         if section.folder:
             try:
-                default_bytes = await asyncio.to_thread(default_folder_bytes, section.folder)
+                max_bytes = MAX_GPU_FOLDER_BYTES if on_gpus else MAX_FOLDER_BYTES
+                default_bytes = await asyncio.to_thread(default_folder_bytes, section.folder, max_bytes)
                 self._folder_bytes = section.folder_bytes or default_bytes
             except OSError as error:
                 self._warn(f"continuing without a cache folder: {error}")

@@ -248,10 +248,10 @@ class LocalWorkers:
         self._tasks.append(task)
 
     async def _start_cache(self) -> None:
-        section = cast(CacheSection, self._configurations.of("cache", {}))
+        section = cast(CacheSection, self._configurations.of("cache", {}, self._planner.memory.get("cache")))
         free_cpus = self._configurations.free_cpus()
         self._cache = SharedCache(section, free_cpus=free_cpus, restart=self.spec.restart, observe=self._on_change)
-        await self._cache.start()
+        await self._cache.start(on_gpus=self._planner.uses_gpus)
 
     @property
     def _initial_spec(self) -> ClusterSpec:

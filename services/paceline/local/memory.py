@@ -28,9 +28,9 @@ from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.loader.footprint import Footprint, footprint
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local import state_server
-from paceline.local.cache import OWN, CacheSection
+from paceline.local.cache import OWN, CacheSection, gpu_redis_bytes
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.types.errors import InvalidRequest
+from paceline.types.errors import Described, InvalidRequest
 
 _PROCESS_BYTES = 256 << 20  # an interpreter with its libraries
 _RAY_BYTES = 256 << 20  # its control processes
@@ -81,12 +81,7 @@ class _Pool:
 def plan_memory(spec: ClusterSpec, fetched: Mapping[str, LocalModel], available: int) -> MemoryPlan:
     """KV limits for the workers, given the host's available bytes. Raises InvalidRequest if they cannot all fit."""
     configs = Configurations(spec)
-    weights = {"verifier": configs.verifier.engine.weights, "draft": draft_weights(configs.draft)}
-    sizes = {
-        service: footprint(fetched[engine.model], engine.dtype, weights[service] if engine.device == "cpu" else "")
-        for service, engine in configs.engines().items()
-        if engine.model in fetched and not (service == "verifier" and configs.uses_vllm)
-    }
+    sizes = _footprints(configs, fetched)
     pools = _pools(spec, configs, sizes)
     on_host = [pool for pool in pools if pool.device == "cpu"]
     free = _free_bytes(on_host, available, overhead_bytes(spec, sizes))
@@ -105,6 +100,40 @@ def plan_memory(spec: ClusterSpec, fetched: Mapping[str, LocalModel], available:
             total = sum(other.count * other.weight_bytes for other in pools if other.device == pool.device)
             plan[pool.service] = {"engine.kv_memory_fraction": max(0.01, DEVICE_FRACTION * pool.weight_bytes / total)}
     return plan
+
+
+def plan_pinned_memory(
+    spec: ClusterSpec, fetched: Mapping[str, LocalModel], plan: MemoryPlan, available: int
+) -> MemoryPlan:
+    """Settings for verifiers on GPUs, which pin their memory tiers while the other processes of ``plan`` still grow.
+
+    Raises InvalidRequest if tiers of an explicit size cannot all fit, since each verifier would find room for its own.
+    """
+    configs = Configurations(spec)
+    tier_bytes = configs.verifier.cache.memory_bytes or 0
+    if spec.verifiers * tier_bytes > available:
+        expected = f"less than each verifier's {format_bytes(available // spec.verifiers)} of the free memory"
+        got = Described(format_bytes(tier_bytes))
+        hint = "a GPU pins all of it; leave it out to take what is free"
+        raise InvalidRequest("verifier.cache.memory_bytes", expected=expected, got=got, hint=hint)
+    defaults = {"redis_bytes": gpu_redis_bytes(available - spec.verifiers * tier_bytes)}
+    cache = cast(CacheSection, configs.of("cache", {}, defaults))
+    sizes = _footprints(configs, fetched)
+    others_bytes = _others_bytes(spec, sizes, cache)
+    for pool in _pools(spec, configs, sizes):
+        if pool.device == "cpu":
+            kv_bytes = int(plan.get(pool.service, {}).get("engine.kv_max_bytes", pool.configured_bytes))
+            others_bytes += pool.count * (pool.weight_bytes + min(kv_bytes, pool.costs.needed_bytes(MAX_TOKENS)))
+    return {"cache": dict(defaults), "verifier": {"cache.keep_free_bytes": others_bytes}}
+
+
+def _footprints(configs: Configurations, fetched: Mapping[str, LocalModel]) -> dict[str, Footprint]:
+    weights = {"verifier": configs.verifier.engine.weights, "draft": draft_weights(configs.draft)}
+    return {
+        service: footprint(fetched[engine.model], engine.dtype, weights[service] if engine.device == "cpu" else "")
+        for service, engine in configs.engines().items()
+        if engine.model in fetched and not (service == "verifier" and configs.uses_vllm)
+    }
 
 
 def _require_context(field: str, context: int, pools: Sequence[_Pool], free: int) -> None:
@@ -206,22 +235,26 @@ def hidden_drafter_bytes(hidden: HiddenDrafterConfig) -> int:
 def overhead_bytes(spec: ClusterSpec, sizes: Mapping[str, Footprint]) -> int:
     """Host memory that the cluster needs apart from the weights and the KV caches."""
     configs = Configurations(spec)
-    cache = cast(CacheSection, configs.of("cache", {}))
+    per_verifier = _PROCESS_BYTES + configs.verifier.host_cache_bytes + _tokenizer_bytes(sizes.get("verifier"))
+    if target := sizes.get("verifier"):
+        step_logits = configs.verifier.step_tokens * target.vocab_size
+        per_verifier += step_logits * target.cache_shape.item_bytes
+    others_bytes = _others_bytes(spec, sizes, cast(CacheSection, configs.of("cache", {})))
+    return spec.verifiers * per_verifier + configs.num_vllm_processes * _VLLM_PROCESS_BYTES + others_bytes
+
+
+def _others_bytes(spec: ClusterSpec, sizes: Mapping[str, Footprint], cache: CacheSection) -> int:
+    """The part of ``overhead_bytes`` for routers, draft workers and Redis."""
+    configs = Configurations(spec)
     hidden = configs.draft.hidden
     per_draft = configs.draft.host_cache_bytes
     if spec.drafts and hidden.checkpoint and hidden.device == "cpu":
         per_draft += hidden_drafter_bytes(hidden)
     if configs.draft.engine:
         per_draft += _tokenizer_bytes(sizes.get("draft"))
-    per_verifier = configs.verifier.host_cache_bytes + _tokenizer_bytes(sizes.get("verifier"))
-    if target := sizes.get("verifier"):
-        step_logits = configs.verifier.step_tokens * target.vocab_size
-        per_verifier += step_logits * target.cache_shape.item_bytes
     return (
-        (spec.verifiers + spec.drafts + spec.routers) * _PROCESS_BYTES
+        (spec.drafts + spec.routers) * _PROCESS_BYTES
         + _RAY_BYTES
-        + configs.num_vllm_processes * _VLLM_PROCESS_BYTES
-        + spec.verifiers * per_verifier
         + spec.drafts * per_draft
         + (cache.redis_bytes if cache.redis == OWN else 0)
         + (state_server.MAX_BYTES if state_server.needs_state_server(configs.router) else 0)

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
+from paceline.config.verifier import PINNED_BYTES_PER_S
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader.footprint import file_bytes
 from paceline.engine.loader.resolver import LocalModel
@@ -22,7 +23,7 @@ from paceline.local.gpu.placement import place
 from paceline.local.gpu.plan import GpuPlan, plan_for_start, plan_gpus
 from paceline.local.gpu.remedies import Remedies
 from paceline.local.learning import learning_defaults, learning_notes
-from paceline.local.memory import MemoryPlan, plan_memory
+from paceline.local.memory import MemoryPlan, plan_memory, plan_pinned_memory
 from paceline.local.preflight import fetch_weights, locate_models, needs_translation, warn_about_large_draft
 from paceline.local.spec import NO_MODEL, ClusterSpec, Configurations
 from paceline.local.threads import ThreadBudget, model_limits
@@ -80,7 +81,7 @@ class ClusterPlanner:
         return find_gpus()
 
     @property
-    def _uses_gpus(self) -> bool:
+    def uses_gpus(self) -> bool:
         return self.configurations.uses_vllm and not vllm_launch.runs_on_cpu(release.installed_release())
 
     @property
@@ -143,18 +144,22 @@ class ClusterPlanner:
         return True
 
     def _plan_processes(self, fetched: dict[str, LocalModel], progress: Progress) -> None:
-        if self._uses_gpus:
+        available = available_bytes()
+        if self.uses_gpus:
             self._apply(self._plan_gpus(self.spec, self._located | fetched), progress)
+            self.memory |= plan_pinned_memory(self.spec, fetched, self.memory, available)
         self._plan_learning(progress)
         self._limit_threads(fetched)
         load_bytes = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
         self.start_timeout_s = self.spec.start_timeout_s + load_bytes // _SLOWEST_LOAD_BYTES_PER_S
+        if self.uses_gpus:
+            self.start_timeout_s += available // PINNED_BYTES_PER_S
         self._is_prepared = True
 
     def complete(self) -> None:
         """Make the decisions that a start needs and ``prepare`` has not made. Blocks, and raises as ``prepare``."""
         self.configurations.check()
-        if not self._is_prepared and (self.spec.has_auto_draft or self.spec.engine == AUTO or self._uses_gpus):
+        if not self._is_prepared and (self.spec.has_auto_draft or self.spec.engine == AUTO or self.uses_gpus):
             self.prepare(lambda line: None)
         self._plan_learning(lambda line: None)
 
@@ -190,7 +195,7 @@ class ClusterPlanner:
             self._use(replace(self.spec, engine=choose_engine(self.spec, self._inventory, progress)))
         if self.configurations.uses_vllm:
             release.require_supported(release.installed_release())
-        if self._uses_gpus:
+        if self.uses_gpus:
             require_vllm(self.configurations, self._inventory, progress)
             # Locating a GGUF file downloads it, so count the GPUs first.
             args = self.configurations.verifier.engine.vllm.args
@@ -204,14 +209,14 @@ class ClusterPlanner:
             with merging_expected_draft(self.configurations, progress):
                 fetched = self._fetch_models(without_draft_model(requested), progress)
             available = available_bytes()
-            gpus = self._inventory.gpus if self._uses_gpus else ()
+            gpus = self._inventory.gpus if self.uses_gpus else ()
             target = fetched.get(self.configurations.models()[0])
             choice = choose_draft(requested, target, available, progress, gpus, vllm_heads=vllm_heads)
             self._use(choice.spec)
             self._choice = (requested, progress) if choice.on_trial or choice.fetched else None
             progress(f"draft: {choice.summary}")
             fetched |= choice.fetched
-            placed = self._plan_gpus(self.spec, self._located | fetched).spec if self._uses_gpus else self.spec
+            placed = self._plan_gpus(self.spec, self._located | fetched).spec if self.uses_gpus else self.spec
             self.memory = plan_memory(placed, fetched, available)
             if choice.on_trial:
                 self.trial = Trial(choice.on_trial, choice.expectation, requested, fetched, available, progress)
@@ -247,7 +252,7 @@ class ClusterPlanner:
             check_context_length(configs.verifier.engine, target)
             if configs.uses_vllm and target.is_block_quantised:
                 progress("engine: vLLM needs the GGUF file expanded to 16 bits, on disk and on the GPU")
-        if self._uses_gpus:
+        if self.uses_gpus:
             if head := vllm_launch.head_model(configs.verifier.engine.vllm.args):
                 self._located |= locate_models([head], progress)
             spec = self._plan_gpus(spec, self._located).spec  # a draft model on a GPU needs no host memory

@@ -80,7 +80,7 @@ async def test_without_redis_verifiers_share_no_prefixes(tmp_path: Path) -> None
     events: Events = []
     async with workers_of(tmp_path, "none", "cache.folder=''", events=events):
         kept = configured(tmp_path, "verifier-0")["cache"]
-        assert (kept["redis"], kept["folder"], kept["memory_bytes"] > 0) == ("", "", True)
+        assert (kept["redis"], kept["folder"], kept["memory_bytes"]) == ("", "", None)
         assert configured(tmp_path, "draft-0")["continuation"]["redis"] == ""
     assert "cache" not in {name for name, _, _ in events}
 
