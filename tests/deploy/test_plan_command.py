@@ -40,6 +40,24 @@ def test_a_verifier_gets_enough_gpus_and_disk_and_its_head(site, *, model, optio
     assert WEIGHTS not in site.hub.downloads
 
 
+@pytest.mark.parametrize(
+    ("options", "kv_gib", "redis_mib"),
+    [
+        ("--gpu h100-sxm", 55, 32768),
+        ("--gpu h100-sxm -- -tp=2 --kv-cache-memory-bytes=10G", 20, 20480),
+        ("--gpu h100-sxm -- --no-enable-prefix-caching", 0, 4096),
+    ],
+)
+def test_a_verifier_has_host_memory_for_twice_its_kv_cache(site, options, kv_gib, redis_mib):
+    values = site.values(f"{EIGHT_B} --draft-model none {options}")
+    objects = rendered(values)
+    limits = resources_of(objects, "verifier-main")["limits"]
+    tier_gib = gib(limits["memory"]) - 4 - 12 * int(limits[GPU])
+    assert 2 * kv_gib <= tier_gib <= 2.4 * kv_gib
+    (redis,) = named(objects, "StatefulSet")["redis"]["spec"]["template"]["spec"]["containers"]
+    assert f"{redis_mib}mb" in redis["command"]
+
+
 def test_a_model_without_a_head_gets_a_draft_pool_on_gpus_and_replicas_for_the_load(site):
     objects = rendered(site.values(f"{WITHOUT_HEAD} --gpu h200 --requests 90"))
     assert config_of(objects, "draft-main")["engine"]["model"] == SIBLING

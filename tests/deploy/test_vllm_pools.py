@@ -4,7 +4,6 @@ import json
 
 import pytest
 import yaml
-from paceline.config.verifier import CacheConfig
 
 from tests.deploy.helm import CHART, Object, ToolError, named, rendered, run
 
@@ -66,6 +65,21 @@ def test_the_notes_warn_of_too_little_memory_for_context_features() -> None:
     assert "from 26Gi to 28Gi" in output
 
 
+def test_memory_beyond_the_least_goes_to_the_host_tier_and_extends_the_start() -> None:
+    sized = {"engine": {"name": "vllm"}, "cache": {"memory_bytes": 1 << 30}}
+    pools = {
+        "main": vllm_pool(resources={"limits": {"memory": "16Gi"}}),
+        "large": vllm_pool(resources={"limits": {"memory": "300Gi"}}),
+        "sized": vllm_pool(config=sized, resources={"limits": {"memory": "16Gi"}}),
+        "native": {},
+    }
+    output = run("helm", "install", "it", CHART, "--dry-run=client", f"--set-json=verifiers={json.dumps(pools)}")
+    assert [pool for pool in pools if f"verifiers.{pool} caches prefixes" in output] == ["main"]
+    objects = rendered({"verifiers": pools})
+    probes = [pod_and_config(objects, f"verifier-{pool}")[0]["containers"][0]["startupProbe"] for pool in pools]
+    assert [probe["failureThreshold"] * probe["periodSeconds"] for probe in probes] == [1832, 2400, 1832, 1800]
+
+
 def test_the_autoscaler_counts_every_gpu_of_a_verifier() -> None:
     objects = rendered({"verifiers": {"main": vllm_pool("-tp=4", scaling={"owner": "autoscaler"})}})
     assert pod_and_config(objects, "autoscaler")[1]["goals"]["verifiers"]["gpus"] == 4
@@ -73,7 +87,6 @@ def test_the_autoscaler_counts_every_gpu_of_a_verifier() -> None:
 
 @pytest.mark.parametrize("memory", ["7Gi", "7168Mi", "7.6G", 7 << 30])
 def test_the_memory_limit_may_have_any_unit(memory: object) -> None:
-    assert CacheConfig().memory_bytes == 1 << 30  # the chart assumes this default
     rendered({"verifiers": {"main": vllm_pool(resources={"limits": {"memory": memory}})}})
 
 

@@ -9,7 +9,7 @@ pool:
 verifiers:
   main:
     nodeSelector: {nvidia.com/gpu.product: NVIDIA-H100-80GB-HBM3}
-    resources: {requests: {cpu: "16", memory: 200Gi}, limits: {memory: 200Gi}}
+    resources: {requests: {cpu: "16", memory: 400Gi}, limits: {memory: 400Gi}}  # mostly for cached prefixes
     scaling: {replicas: 2}
     startupSeconds: 3600  # to fingerprint and load 141 GB, compile, and capture CUDA graphs
     strategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}  # there is no GPU to spare
@@ -19,7 +19,6 @@ verifiers:
         vllm:
           args: [--tensor-parallel-size=4, --max-model-len=32768]
           num_speculative_tokens: 4
-      cache: {memory_bytes: 34359738368}
 drafts:
   main:
     nodeSelector: {nvidia.com/gpu.product: NVIDIA-L4}

@@ -4,3 +4,4 @@ pool:
   model: Qwen/Qwen3-8B
   device: nvidia.com/gpu
   strategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}  # there is no GPU to spare
+# Cached prefixes get the host memory that is left of the default 16Gi. `paceline plan` sizes it for a card.

@@ -32,7 +32,7 @@ def parse_context_length(text: str) -> int:
 
 
 def context_length(args: Sequence[str]) -> int | None:
-    """Return the length, unless vLLM chooses it. This and the next three raise InvalidRequest for a wrong value."""
+    """Return the length, unless vLLM chooses it. This and the next four raise InvalidRequest for a wrong value."""
     if (value_of(args, "--max-model-len") or "").lower() in {"auto", str(LONGEST_THAT_FITS)}:
         return None
     return _positive(args, parse_size, "--max-model-len")
@@ -44,6 +44,10 @@ def max_num_seqs(args: Sequence[str]) -> int | None:
 
 def max_num_batched_tokens(args: Sequence[str]) -> int | None:
     return _positive(args, parse_size, "--max-num-batched-tokens")
+
+
+def kv_cache_bytes(args: Sequence[str]) -> int | None:
+    return _positive(args, parse_size, "--kv-cache-memory-bytes")
 
 
 def utilization(args: Sequence[str]) -> float | None:

@@ -133,7 +133,7 @@ startupProbe:
   grpc: {port: 9002, service: liveness}
   periodSeconds: 2
   timeoutSeconds: 5
-  failureThreshold: {{ div .values.startupSeconds 2 }}
+  failureThreshold: {{ div (include "paceline.startupSeconds" .) 2 }}
 livenessProbe: {grpc: {port: 9002, service: liveness}, timeoutSeconds: 5, {{ include "paceline.livenessTiming" . }}}
 {{ include "paceline.readiness" . }}
 {{- end }}
@@ -279,7 +279,7 @@ spec:
   replicas: {{ . }}
   {{- end }}
   strategy: {{ eq .values.strategy.type "Recreate" | ternary (pick .values.strategy "type") .values.strategy | toJson }}
-  progressDeadlineSeconds: {{ add .values.startupSeconds (.values.waitForWorkersSeconds | default 0) 600 }}
+  progressDeadlineSeconds: {{ add (include "paceline.startupSeconds" .) (.values.waitForWorkersSeconds | default 0) 600 }}
   selector:
     matchLabels: {{- include "paceline.selector" . | nindent 6 }}
   template:

@@ -22,9 +22,11 @@
 {{ dig "engine" "vllm" "args" list .values.config | join " " | regexFind `(^| )(-sc\b|--speculative[-_]c|--spec[-_]m)` }}
 {{- end }}
 
-{{/* An estimate of the least memory that can start: 2 GiB for the verifier, 4 GiB for each rank, and the host memory tier. */}}
+{{/* An estimate of the least memory that can start: 2 GiB for the verifier, 4 GiB for each rank, and the host memory tier.
+Without a size, that tier takes what is left, and counts as 1 GiB. */}}
 {{- define "paceline.vllm.minGib" -}}
-{{ divf (dig "cache" "memory_bytes" 1073741824 .values.config) 1073741824 | ceil | add 2 (mul 4 .devices) }}
+{{- $given := (.values.config.cache).memory_bytes -}}
+{{ divf (kindIs "invalid" $given | ternary 1073741824 $given) 1073741824 | ceil | add 2 (mul 4 .devices) }}
 {{- end }}
 
 {{/* That, 1 GiB for the buffers of the cache tiers, and 8 GiB per GPU for context features. */}}
@@ -61,6 +63,26 @@ verifiers.{{ .pool }} keeps its drafter's context features in host memory, an es
 Raise its resources.limits.memory from {{ $limit }} to {{ $advisedGib }}Gi.
 {{- end -}}
 {{- end -}}
+{{- end }}
+
+{{/* A hint if the memory limit leaves little for the host memory tier. The chart does not know the GPU's KV cache. */}}
+{{- define "paceline.vllm.tierHint" -}}
+{{- $limit := (.values.resources.limits).memory -}}
+{{- if and $limit (kindIs "invalid" (.values.config.cache).memory_bytes) -}}
+{{- if le (include "paceline.quantity" $limit | float64) (mulf (include "paceline.vllm.advisedGib" .) 1073741824) -}}
+verifiers.{{ .pool }} caches prefixes in the host memory that its limit of {{ $limit }} leaves, which is probably less than its GPUs hold.
+Add twice their KV cache to its memory, as `paceline plan` does.
+{{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/* The seconds that any pod may take to start. A vLLM verifier also pins its host memory tier, at 512 MiB/s or more. */}}
+{{- define "paceline.startupSeconds" -}}
+{{- $pinning := 0 -}}
+{{- if and .vllm (eq (toString .component) "verifier") -}}
+{{- $pinning = div ((.values.resources.limits).memory | default "512Gi" | include "paceline.mib") 512 -}}
+{{- end -}}
+{{ add .values.startupSeconds $pinning }}
 {{- end }}
 
 {{/* Variables that keep compiled code on the models' claim, so that only the first pod compiles. The pool's `env` wins. */}}

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from paceline.drafters.hidden.mtp import config as mtp
+from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import file_bytes, footprint
@@ -36,6 +37,9 @@ _DRAFT_SESSIONS = 192  # the chart's scaling target for a draft worker
 _PARALLEL_SIZES = (2, 4, 8)
 _VLLM_HOST_BYTES = 4 * GIB  # this and the next: the chart's default for vLLM
 _RANK_HOST_BYTES = 12 * GIB
+_TIER_CACHES = 2.1  # twice the GPUs' KV cache, with its index and page tables
+_MIN_REDIS_BYTES = 4 * GIB  # the chart's default for GPUs
+_MAX_REDIS_BYTES = 32 * GIB  # one pod, which must fit on a router's node
 _RANK_CPUS = 2
 _LOADING_BYTES = 2 * GIB  # torch, and the tensors that are being converted
 _UNLIMITED_BYTES = 1 << 60
@@ -60,6 +64,7 @@ class Sizing:
     draft: PodSize = _LOOKUPS
     draft_model: str = NO_MODEL  # as the chart's draftModel
     notes: tuple[str, ...] = ()
+    redis_bytes: int = 0  # 0 leaves the chart's default
 
 
 def size_for_gpus(spec: ClusterSpec, card: Card, progress: Progress) -> Sizing:
@@ -82,13 +87,30 @@ def size_for_gpus(spec: ClusterSpec, card: Card, progress: Progress) -> Sizing:
     expanded_bytes = 2 * Checkpoint.read(target).parameters if target.gguf else 0
     disk_bytes = expanded_bytes + sum(map(file_bytes, models.values()))
     verifier = _vllm_pod(ranks, _sessions(plan), disk_bytes, {"vllm": vllm_settings(plan)})
+    kv_bytes = _kv_cache_bytes(plan, card, ranks)
+    verifier = replace(verifier, memory_bytes=verifier.memory_bytes + int(_TIER_CACHES * kv_bytes))
+    redis_bytes = min(max(_MIN_REDIS_BYTES, kv_bytes), _MAX_REDIS_BYTES)
     notes = (f"draft: {choice.summary}", *plan.notes)
+    if kv_bytes:
+        size = format_bytes(kv_bytes)
+        notes += (f"cache: a verifier's memory holds twice its KV cache of about {size}; with less, it caches less",)
     if draft_engine is None or draft_model is None:
-        return Sizing(verifier, notes=notes)
+        return Sizing(verifier, notes=notes, redis_bytes=redis_bytes)
     disk_bytes = file_bytes(draft_model) + _tokenizer_bytes(target)
     sessions = min(_DRAFT_SESSIONS, (draft_engine.kv_tokens or 0) // SESSION_TOKENS or 1)
     draft = _vllm_pod(1, sessions, disk_bytes, {"kv_tokens": draft_engine.kv_tokens})
-    return Sizing(verifier, draft, choice.catalogue_model, notes)
+    return Sizing(verifier, draft, choice.catalogue_model, notes, redis_bytes)
+
+
+def _kv_cache_bytes(plan: GpuPlan, card: Card, ranks: int) -> int:
+    """Return the KV cache of all of a verifier's GPUs, or 0 if it has no cache tiers."""
+    args = Configurations(plan.spec).verifier.engine.vllm.args
+    if "--no-enable-prefix-caching" in args:
+        return 0
+    if plan.division is not None:
+        rank = plan.division.usages[0]
+        return ranks * (rank.kv_cache + max(0, rank.spare))
+    return ranks * (vllm_launch.kv_cache_bytes(args) or card.memory_bytes)
 
 
 def _gpus(card: Card, count: int) -> list[Gpu]:

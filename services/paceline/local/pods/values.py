@@ -7,6 +7,7 @@ from typing import Any
 
 import yaml
 
+from paceline.config.verifier import PINNED_BYTES_PER_S
 from paceline.engine.loader import resolver
 from paceline.local.pods.sizing import GIB, PodSize, Sizing
 
@@ -42,8 +43,11 @@ def write_values(model: str, sizing: Sizing, requests: int, claim: str) -> str:
     if gpus := verifiers * sizing.verifier.gpus + drafts * sizing.draft.gpus:
         notes.append(f"GPUs in all: {gpus}. If the cluster has several kinds, add a nodeSelector.")
         notes.append("A rollout stops a pod before it starts the next. With GPUs to spare, remove `strategy`.")
-    router = {"waitForWorkersSeconds": verifiers * verifier["startupSeconds"]}
+    pinning_s = sizing.verifier.memory_bytes // PINNED_BYTES_PER_S if sizing.verifier.gpus else 0  # as the chart adds
+    router = {"waitForWorkersSeconds": verifiers * (verifier["startupSeconds"] + pinning_s)}
     values = {"pool": pool, "verifiers": {"main": verifier}, "drafts": {"main": draft}, "router": router}
+    if sizing.redis_bytes:
+        values["redis"] = {"memoryMib": sizing.redis_bytes // GIB * 1024}
     return "".join(map(_comment, notes)) + yaml.safe_dump(values, sort_keys=False)
 
 
