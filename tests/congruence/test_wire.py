@@ -40,7 +40,7 @@ from paceline.types.messages import (
 )
 from paceline.types.params import SamplingParams, VerificationMode
 from paceline.types.vocabulary import VocabularyDigest
-from paceline.types.workers import CacheTier, ComputeResources
+from paceline.types.workers import CacheTier, CacheUsage, ComputeResources, TierCapacity
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier
@@ -184,6 +184,8 @@ sent_proposals = proposals().map(lambda proposal: replace(proposal, confidence=(
 feeds = st.builds(Feed, st.text(min_size=1), names, u64, names)
 wants = st.builds(FeatureWant, names, u64, u32, st.booleans())
 caches = st.lists(st.builds(CacheTier, names, names, names)).map(tuple)
+capacities = st.lists(st.builds(TierCapacity, names, names, u64)).map(tuple)
+cache_usages = st.builds(CacheUsage, capacities, st.dictionaries(names, u64))
 verify_tasks = st.builds(VerifyTask, fences, sent_proposals, traces, st.none() | feeds, st.booleans())
 verify_tasks |= st.builds(
     VerifyTask, fences, proposals().filter(lambda proposal: proposal.confidence), trimmable=st.just(True)
@@ -229,6 +231,7 @@ PAIRS: list[Any] = [
     pytest.param(wants, wire.to_want, wire.from_want, id="want"),
     pytest.param(resources, wire.to_resources, wire.from_resources, id="resources"),
     pytest.param(caches, wire.to_cache, wire.from_cache, id="cache"),
+    pytest.param(cache_usages, wire.to_cache_usage, wire.from_cache_usage, id="cache usage"),
     pytest.param(
         st.dictionaries(st.integers(0, 99), st.text(), min_size=1).map(VocabularyDigest.of),
         wire.to_vocabulary,

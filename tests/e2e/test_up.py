@@ -100,6 +100,8 @@ async def check_cache_tiers(one: UpProcess, other: UpProcess) -> None:
     assert stats.code == 0, stats
     assert re.match(r"cache: memory, redis /\S+/s, folder \S+/one\.prefixes\n", stats.out), stats
     assert "entries    " in stats.out
+    capacities = r"cache capacity in tokens: memory [\d,]+, redis [\d,]+, folder [\d,]+\n"
+    assert re.search(rf"\n{capacities}prompt tokens: ", stats.out), stats
     assert "\ncache: memory\n" in status.out, status
 
 

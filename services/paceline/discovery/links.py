@@ -43,7 +43,16 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.workers import CacheTier, DrafterInfo, DraftInfo, LinkCounters, Release, Side, VerifierInfo
+from paceline.types.workers import (
+    CacheTier,
+    CacheUsage,
+    DrafterInfo,
+    DraftInfo,
+    LinkCounters,
+    Release,
+    Side,
+    VerifierInfo,
+)
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import draft_pb2_grpc as draft_grpc
@@ -359,7 +368,7 @@ OUTDATED_SAMPLER_VERSIONS = frozenset({"1", "2"})
 OnDrafts = Callable[[str, Sequence[DraftResult], float], None]
 OnVerdicts = Callable[[str, Sequence[VerifyResult], StepReport, float], None]
 OnHeartbeat = Callable[[str, Collection[str], int], None]
-OnCache = Callable[[str, tuple[CacheTier, ...]], None]
+OnCache = Callable[[str, tuple[CacheTier, ...], CacheUsage], None]
 
 
 class Codecs:
@@ -519,7 +528,7 @@ class VerifierAdapter:
             self._on_heartbeat(address, message.heartbeat.session_ids, message.heartbeat.kv_held)
             return 0
         if message.cache:
-            self._on_cache(address, wire.from_cache(message))
+            self._on_cache(address, wire.from_cache(message), wire.from_cache_usage(message.cache_usage))
             return 0
         older = self._older
         num_results = 0

@@ -107,6 +107,24 @@ def usage(address: Address, deadline: float) -> ServerUsage:
     return ServerUsage(info["used_memory"], info.get("maxmemory", 0), num_keys)
 
 
+async def capacity_bytes(address: Address, timeout_s: float) -> int:
+    """Return the sum of all primaries' maxmemory, or 0 if one has no limit or hides it. Raises OSError."""
+
+    async def limit_of(primary: Address) -> int:
+        async with _temporary_client(primary, timeout_s) as client:
+            return int((await _read_info(client)).get("maxmemory", 0))
+
+    server = await discover(address, timeout_s)
+    primaries = [server.address]
+    if (seed := server.cluster_seed) is not None:
+        async with _temporary_client(server.address, timeout_s) as client:
+            slots = await client.execute_command("CLUSTER", "SLOTS")
+        endpoints = {(host, port) for _, _, (host, port, *_), *_ in slots}
+        primaries = [seed.peer(host.decode() if host else seed.host, port) for host, port in endpoints]
+    limits = await asyncio.gather(*map(limit_of, primaries))
+    return sum(limits) if all(limits) else 0
+
+
 def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in a thread of its own, since the caller's thread may already have an event loop."""
     with ThreadPoolExecutor(1) as thread:

@@ -34,7 +34,7 @@ from paceline.types.draft_tree import Trees
 from paceline.types.errors import PacelineError, Unavailable
 from paceline.types.messages import DraftResult, StepReport, VerifyResult
 from paceline.types.requests import Event
-from paceline.types.workers import CacheTier, DrafterInfo, Release, Side, UnusedDrafter, VerifierInfo
+from paceline.types.workers import CacheTier, CacheUsage, DrafterInfo, Release, Side, UnusedDrafter, VerifierInfo
 
 log = logging.getLogger(__name__)
 
@@ -250,9 +250,10 @@ class Driver:
         self._rounds.heartbeat(address, session_ids, self._clock(), kv_held=kv_held)
         self.flush()
 
-    def _on_cache_tiers(self, address: str, tiers: tuple[CacheTier, ...]) -> None:
+    def _on_cache_tiers(self, address: str, tiers: tuple[CacheTier, ...], usage: CacheUsage) -> None:
         if (verifier := self._rounds.workers.verifiers.get(address)) is not None:
             verifier.record_cache_tiers(tiers)
+            verifier.cache_usage = usage
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -362,6 +363,7 @@ class Driver:
             recomputed_tokens=step.recomputed_tokens,
             kv_usage=known.kv_usage if up and isinstance(known, KnownVerifier) else 0.0,
             cache=known.cache_tiers if up and isinstance(known, KnownVerifier) else (),
+            cache_usage=known.cache_usage if up and isinstance(known, KnownVerifier) else None,
             unused_drafters=self._rounds.workers.unused_drafters(address, self._config.default_drafter),
             engine=known.info.capabilities.engine if isinstance(known, KnownVerifier) else "",
         )

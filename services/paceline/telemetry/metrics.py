@@ -409,6 +409,13 @@ CACHE_RECORDS = _counter(
     ("tier", "event"),
     services=("verifier",),
 )
+PROMPT_SOURCES = _counter(
+    "paceline_cache_prompt_tokens_total",
+    "Prompt tokens by source: the engine's KV cache, memory, redis, folder, or computed. Needs cache tiers.",
+    "sum by (source) (rate(paceline_cache_prompt_tokens_total[5m]))",
+    ("source",),
+    services=("verifier",),
+)
 CACHE_BYTES = _gauge(
     "paceline_cache_bytes",
     "Size of the prefix cache's in-memory tier.",

@@ -100,6 +100,24 @@ class CacheTier:
     trouble: str = ""  # human-readable reason why the tier is unavailable; empty if healthy
 
 
+PROMPT_SOURCES = ("engine", "memory", "redis", "folder", "computed")
+
+
+@dataclass(frozen=True, slots=True)
+class TierCapacity:
+    """How many tokens of a verifier's model one store of a cache tier holds."""
+
+    tier: str
+    store_id: str  # equal for verifiers that share the store; empty if it is the verifier's own
+    tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class CacheUsage:
+    capacities: tuple[TierCapacity, ...] = ()
+    prompt_tokens: dict[str, int] = field(default_factory=dict)  # since the verifier started, by PROMPT_SOURCES
+
+
 @dataclass(frozen=True, slots=True)
 class DrafterInfo:
     """A drafter a draft worker offers. An empty tokenizer fingerprint fits every target: it only copies ids."""

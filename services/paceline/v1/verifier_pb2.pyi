@@ -64,12 +64,14 @@ class DescribeCacheRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class CacheDescription(_message.Message):
-    __slots__ = ("tiers", "tenants")
+    __slots__ = ("tiers", "tenants", "usage")
     TIERS_FIELD_NUMBER: _ClassVar[int]
     TENANTS_FIELD_NUMBER: _ClassVar[int]
+    USAGE_FIELD_NUMBER: _ClassVar[int]
     tiers: _containers.RepeatedCompositeFieldContainer[CacheTierCounters]
     tenants: _containers.RepeatedCompositeFieldContainer[TenantUsage]
-    def __init__(self, tiers: _Optional[_Iterable[_Union[CacheTierCounters, _Mapping]]] = ..., tenants: _Optional[_Iterable[_Union[TenantUsage, _Mapping]]] = ...) -> None: ...
+    usage: CacheUsage
+    def __init__(self, tiers: _Optional[_Iterable[_Union[CacheTierCounters, _Mapping]]] = ..., tenants: _Optional[_Iterable[_Union[TenantUsage, _Mapping]]] = ..., usage: _Optional[_Union[CacheUsage, _Mapping]] = ...) -> None: ...
 
 class CacheTierCounters(_message.Message):
     __slots__ = ("name", "counters")
@@ -386,8 +388,33 @@ class CacheTier(_message.Message):
     trouble: str
     def __init__(self, name: _Optional[str] = ..., place: _Optional[str] = ..., trouble: _Optional[str] = ...) -> None: ...
 
+class TierCapacity(_message.Message):
+    __slots__ = ("tier", "store_id", "tokens")
+    TIER_FIELD_NUMBER: _ClassVar[int]
+    STORE_ID_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    tier: str
+    store_id: str
+    tokens: int
+    def __init__(self, tier: _Optional[str] = ..., store_id: _Optional[str] = ..., tokens: _Optional[int] = ...) -> None: ...
+
+class CacheUsage(_message.Message):
+    __slots__ = ("capacities", "prompt_tokens")
+    class PromptTokensEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    CAPACITIES_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    capacities: _containers.RepeatedCompositeFieldContainer[TierCapacity]
+    prompt_tokens: _containers.ScalarMap[str, int]
+    def __init__(self, capacities: _Optional[_Iterable[_Union[TierCapacity, _Mapping]]] = ..., prompt_tokens: _Optional[_Mapping[str, int]] = ...) -> None: ...
+
 class VerifyBatchResult(_message.Message):
-    __slots__ = ("results", "step", "heartbeat", "leaving", "cache", "plain", "later_steps", "verdicts")
+    __slots__ = ("results", "step", "heartbeat", "leaving", "cache", "plain", "later_steps", "verdicts", "cache_usage")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
@@ -396,6 +423,7 @@ class VerifyBatchResult(_message.Message):
     PLAIN_FIELD_NUMBER: _ClassVar[int]
     LATER_STEPS_FIELD_NUMBER: _ClassVar[int]
     VERDICTS_FIELD_NUMBER: _ClassVar[int]
+    CACHE_USAGE_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[VerifyResult]
     step: StepReport
     heartbeat: Heartbeat
@@ -404,4 +432,5 @@ class VerifyBatchResult(_message.Message):
     plain: PlainResults
     later_steps: _containers.RepeatedCompositeFieldContainer[VerifyBatchResult]
     verdicts: VerdictColumns
-    def __init__(self, results: _Optional[_Iterable[_Union[VerifyResult, _Mapping]]] = ..., step: _Optional[_Union[StepReport, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leaving: _Optional[bool] = ..., cache: _Optional[_Iterable[_Union[CacheTier, _Mapping]]] = ..., plain: _Optional[_Union[PlainResults, _Mapping]] = ..., later_steps: _Optional[_Iterable[_Union[VerifyBatchResult, _Mapping]]] = ..., verdicts: _Optional[_Union[VerdictColumns, _Mapping]] = ...) -> None: ...
+    cache_usage: CacheUsage
+    def __init__(self, results: _Optional[_Iterable[_Union[VerifyResult, _Mapping]]] = ..., step: _Optional[_Union[StepReport, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leaving: _Optional[bool] = ..., cache: _Optional[_Iterable[_Union[CacheTier, _Mapping]]] = ..., plain: _Optional[_Union[PlainResults, _Mapping]] = ..., later_steps: _Optional[_Iterable[_Union[VerifyBatchResult, _Mapping]]] = ..., verdicts: _Optional[_Union[VerdictColumns, _Mapping]] = ..., cache_usage: _Optional[_Union[CacheUsage, _Mapping]] = ...) -> None: ...

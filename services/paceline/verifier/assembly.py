@@ -1,7 +1,6 @@
 """Builds the engine, the verifier, the cache tiers and the Describe response from a configuration."""
 
 import math
-import os
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -36,9 +35,11 @@ from paceline.types.errors import Described, InvalidRequest, Unavailable, Unsupp
 from paceline.types.messages import MAX_CREDIT, PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
+from paceline.verifier.cache_capacity import CapacityMeter, folder_paths
 from paceline.verifier.delegating.process.client import RemoteEngine, start_engine
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.model_files import read_overrides, read_projectors
+from paceline.verifier.native.block_cache import block_layout
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
@@ -183,8 +184,7 @@ def build_cache_tiers(config: CacheConfig, shared: CacheDescription | None = Non
         shards = RedisClient(config.redis, budget_s=config.redis_budget_ms / 1e3)
         stores["redis"] = RedisBlockStore(shards, ttl_s=config.ttl_s)
         index = RedisIndex(shards, ttl_s=config.ttl_s)
-    paths = [Path(os.path.expanduser(name)) for name in (config.folder, *config.more_folders) if name]
-    if paths:
+    if paths := folder_paths(config):
         folders = [
             SegmentFolder(path, budget_bytes=config.folder_bytes, ttl_s=config.ttl_s or math.inf) for path in paths
         ]
@@ -208,6 +208,17 @@ def build_target_tiers(config: CacheConfig, loaded: LoadedTarget, progress: Prog
         tiers.unusable = shared.unsupported
         progress(f"serving without cache tiers: {tiers.unusable}")
     return tiers
+
+
+def build_capacity_meter(config: CacheConfig, loaded: LoadedTarget, tiers: TieredCache | None) -> CapacityMeter | None:
+    """Return None without usable tiers, or if the model has only checkpoints, whose size is not a number of tokens."""
+    if tiers is None or tiers.unusable:
+        return None
+    if isinstance(loaded, LoadedRoundEngine):
+        layout = shared.layout if (shared := loaded.engine.description.blocks) else None
+    else:
+        layout = block_layout(loaded.engine.blocks)
+    return CapacityMeter(config, tiers.memory.budget, layout.token_bytes) if layout and layout.token_bytes else None
 
 
 def build_grammar_compiler(loaded: LoadedTarget) -> Grammars:

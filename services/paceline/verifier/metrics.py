@@ -10,6 +10,7 @@ from paceline.telemetry.exposition import render
 from paceline.telemetry.registry import MetricRegistry
 from paceline.types.capabilities import NATIVE
 from paceline.types.facts import StepRun
+from paceline.types.workers import PROMPT_SOURCES
 from paceline.verifier.verifier import Verifier
 
 
@@ -60,6 +61,9 @@ class VerifierMetrics:
                     self._cache_bytes.set(count)
                 else:
                     self._cache_events(tier, event).advance_to(count)
+        if self._tiers is not None:
+            for source in PROMPT_SOURCES:
+                self._registry.scalar(metrics.PROMPT_SOURCES, source).advance_to(self._tiers.prompt_tokens[source])
         for use, is_unavailable in unavailable_by_use().items():
             self._registry.scalar(metrics.REDIS_UNAVAILABLE, use).set(is_unavailable)
         return render("verifier", self._registry.totals())

@@ -22,9 +22,11 @@ from paceline.types.errors import Described, InvalidRequest, Unavailable
 from paceline.types.facts import StepRun
 from paceline.types.images import Pixels
 from paceline.types.messages import Resync, ResyncReason, SessionOpen
+from paceline.types.workers import CacheUsage
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
+from paceline.verifier.cache_capacity import CapacityMeter
 from paceline.verifier.delegating.executor import DelegatingExecutor
 from paceline.verifier.delegating.process.client import RemoteEngine
 from paceline.verifier.delegating.result_loop import ResultLoop
@@ -83,6 +85,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         compiler: Compiler | None = None,
         connect: Connect = OPEN.channel,
         tiers: TieredCache | None = None,
+        capacity: CapacityMeter | None = None,
         native_images: NativeImages | None = None,
         image_bytes: int = DEFAULT_IMAGE_BYTES,
         observe: Callable[[StepRun], None] | None = None,
@@ -122,6 +125,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         self._verifier = verifier
         self._tokenizer_files = files
         self._tiers = tiers
+        self._capacity = capacity
         self._results = streams
         self._executor = executor
         images, support = engine.images if isinstance(engine, RemoteEngine) else native_images, verifier.info.images
@@ -129,7 +133,8 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         if images is not None and support is not None:
             self._image_store = ImageStore(images, support, image_bytes, verifier.image_digests)
         self._grammars = AsyncGrammarCompiler(compiler)
-        cache_runners = () if tiers is None else (CacheTierReporter(streams, tiers),)
+        reporter = None if tiers is None else CacheTierReporter(streams, tiers, self._cache_usage)
+        cache_runners = [runner for runner in (reporter, capacity) if runner is not None]
         super().__init__(
             "the verifier",
             verifier,
@@ -192,7 +197,12 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         return pb.CacheDescription(
             tiers=[pb.CacheTierCounters(name=name, counters=counters) for name, counters in tiers],
             tenants=[pb.TenantUsage(tenant=name, bytes=usage.bytes, hits=usage.hits) for name, usage in tenants],
+            usage=wire.to_cache_usage(self._cache_usage()),
         )
+
+    def _cache_usage(self) -> CacheUsage:
+        assert self._tiers is not None
+        return CacheUsage(self._capacity.capacities if self._capacity else (), dict(self._tiers.prompt_tokens))
 
     async def FindImages(self, request: pb.FindImagesRequest, context: Context) -> pb.FindImagesResponse:  # noqa: N802
         async with abort_on_error(context):

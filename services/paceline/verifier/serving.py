@@ -7,10 +7,12 @@ from functools import partial
 from paceline.config.verifier import VerifierConfig
 from paceline.discovery.heartbeats import announce
 from paceline.engine.assembly import LoadedEngine
+from paceline.prefix_cache.usage_report import format_capacities, total_capacities
 from paceline.runtime.machine.heap import loading
 from paceline.runtime.machine.ports import Reservation
 from paceline.runtime.programs.command import Progress
 from paceline.runtime.programs.memory_guard import exit_before_oom
+from paceline.runtime.programs.process import NOTE
 from paceline.runtime.programs.reminders import Reminders
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.runtime.worker.lifecycle import create_worker_server, load_worker_trust, serve_until_stopped
@@ -19,11 +21,20 @@ from paceline.telemetry.provider import combine_observers, setup
 from paceline.telemetry.worker_spans import VerifierSpans
 from paceline.text.reuse import reusing_tokenizers
 from paceline.types.workers import Side
-from paceline.verifier.assembly import build_grammar_compiler, build_target_tiers, build_verifier, describe, load
+from paceline.verifier.assembly import (
+    build_capacity_meter,
+    build_grammar_compiler,
+    build_target_tiers,
+    build_verifier,
+    describe,
+    load,
+)
 from paceline.verifier.capture_assembly import build_capture
 from paceline.verifier.capture_metrics import register_capture_metrics
 from paceline.verifier.metrics import VerifierMetrics
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
+
+CAPACITY_TIMEOUT_S = 0.5  # a store that is down delays the start by this much
 
 
 async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -> int:
@@ -45,7 +56,11 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
     budget = f", {config.step_tokens} tokens per step" if isinstance(loaded, LoadedEngine) else ""
     progress(f"{verifier.info.model_id}: {verifier.info.kv_tokens} KV tokens{budget}")
     trust = load_worker_trust(config)
-    tiers = build_target_tiers(config.cache, loaded, progress)
+    with Reminders(progress, "mapping the prefix cache's memory"):
+        tiers = build_target_tiers(config.cache, loaded, progress)
+    if (capacity := build_capacity_meter(config.cache, loaded, tiers)) is not None:
+        await capacity.measure(CAPACITY_TIMEOUT_S)
+        progress(NOTE + format_capacities(total_capacities(capacity.capacities)))
     metrics = VerifierMetrics(verifier, tiers) if config.exposes_metrics else None
     spans = VerifierSpans(tracing).verify_step
     service = VerifierService(
@@ -57,6 +72,7 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
         compiler=compiler,
         connect=partial(trust.channel, side=Side.DRAFT),
         tiers=tiers,
+        capacity=capacity,
         native_images=loaded.images if isinstance(loaded, LoadedEngine) else None,
         image_bytes=config.images.cache_bytes,
         observe=spans if metrics is None else combine_observers(spans, metrics.record_step),

@@ -13,7 +13,7 @@ from paceline.runtime.worker.streams import RouterStream, Streams
 from paceline.types import wire
 from paceline.types.errors import Overloaded
 from paceline.types.messages import Resync, ResyncReason, StepReport, VerifyResult
-from paceline.types.workers import CacheTier
+from paceline.types.workers import CacheTier, CacheUsage
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.verifier import Verifier
 
@@ -43,22 +43,24 @@ class VerdictStreams(Streams):
     def __init__(self) -> None:
         super().__init__(VerdictStream, pb.VerifyBatchResult(leaving=True))
         self._log_failure = RateLimitedLogger(log)
-        self._cache_tiers: tuple[CacheTier, ...] = ()
+        self._cache_report: pb.VerifyBatchResult | None = None
         self._cost_curve: tuple[tuple[int, float], ...] = ()
         self._last_step = StepReport()
 
     def add(self) -> RouterStream:
         stream = super().add()
-        if self._cache_tiers:
-            stream.send(wire.to_cache(self._cache_tiers))
+        if self._cache_report is not None:
+            stream.send(self._cache_report)
         return stream
 
-    def report_cache_tiers(self, tiers: tuple[CacheTier, ...]) -> None:
+    def report_cache_tiers(self, tiers: tuple[CacheTier, ...], usage: CacheUsage) -> None:
         """Send the state of the cache tiers if it has changed. Routers that connect later receive it too."""
-        if tiers != self._cache_tiers:
-            self._cache_tiers = tiers
+        report = wire.to_cache(tiers)
+        report.cache_usage.CopyFrom(wire.to_cache_usage(usage))
+        if report != self._cache_report:
+            self._cache_report = report
             for stream in self._open:
-                stream.send(wire.to_cache(tiers))
+                stream.send(report)
 
     def encode(self, result: VerifyResult) -> pb.VerifyResult:
         """Encode a result. If that fails, or it exceeds one message, encode a failure of its session instead."""
@@ -156,13 +158,14 @@ class Heartbeats:
 
 
 class CacheTierReporter:
-    def __init__(self, streams: VerdictStreams, tiers: TieredCache) -> None:
+    def __init__(self, streams: VerdictStreams, tiers: TieredCache, usage: Callable[[], CacheUsage]) -> None:
         self._streams = streams
+        self._usage = usage
         self._tiers = tiers
 
     async def run(self) -> None:
         while True:
-            self._streams.report_cache_tiers(self._tiers.states())
+            self._streams.report_cache_tiers(self._tiers.states(), self._usage())
             await asyncio.sleep(HEARTBEAT_S)
 
     def close(self) -> None:

@@ -59,6 +59,9 @@ class Verifier(VerifierServiceServicer):
         return pb.CacheDescription(
             tiers=[pb.CacheTierCounters(name="memory", counters={"bytes": 3_000_000, "hits": 7})],
             tenants=[pb.TenantUsage(tenant="ann", bytes=2_000_000, hits=5)],
+            usage=pb.CacheUsage(
+                capacities=[pb.TierCapacity(tier="memory", tokens=7000)], prompt_tokens={"computed": 10, "memory": 30}
+            ),
         )
 
 
@@ -75,8 +78,11 @@ def test_verifier_usage_is_printed_by_tier_and_tenant() -> None:
     assert facts == {
         "tiers": {"memory": {"bytes": 3_000_000, "hits": 7}},
         "tenants": {"ann": {"bytes": 2_000_000, "hits": 5}},
+        "capacity_tokens": {"memory": 7000},
+        "prompt_tokens": {"computed": 10, "memory": 30},
     }
-    assert lines == ["memory     3 MB, 7 hits", "tenant ann: 2 MB in memory, 5 block hits"]
+    assert lines[:2] == ["cache capacity in tokens: memory 7,000", "prompt tokens: 40; memory 75.0 %, computed 25.0 %"]
+    assert lines[2:] == ["memory     3 MB, 7 hits", "tenant ann: 2 MB in memory, 5 block hits"]
     assert "expected either a folder or --verifier" in run("stats", "/", "--verifier", address).stderr
 
 

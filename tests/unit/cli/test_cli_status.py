@@ -21,6 +21,7 @@ from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.router.rounds.counters import OversightCounters
 from paceline.telemetry import metrics
+from paceline.types.workers import CacheUsage, TierCapacity
 
 from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.router.rounds.test_rounds import played
@@ -100,6 +101,28 @@ def test_json_has_everything(web: str) -> None:
     assert value["health"] == {"status": "ok"}
     assert value["router"]["rounds"] == {"total": 40, "missed": 1}
     assert value["problems"] == []
+
+
+def test_cache_usage_is_summed_over_verifiers_and_shared_stores_count_once(web, monkeypatch) -> None:
+    def verifier(own_folder, **prompt_tokens):
+        stores = [("memory", "", 1000), ("redis", "r:1", 500), ("folder", "shared", 4000), ("folder", own_folder, 30)]
+        capacities = tuple(TierCapacity(*store) for store in stores)
+        return {"cache": CACHE, "cache_usage": asdict(CacheUsage(capacities, prompt_tokens))}
+
+    of_older_releases = [{"cache": CACHE, "cache_usage": asdict(CacheUsage())}, {"cache": CACHE}]
+    workers = [verifier("a", computed=100, engine=500), verifier("b", computed=150, redis=250), *of_older_releases]
+    monkeypatch.setitem(RESPONSES, STATUS_PATH, {"stats": {"workers": workers}})
+    expected = (
+        "\ncache capacity in tokens: memory 2,000, redis 500, folder 4,060"
+        "\nprompt tokens: 1,000; engine 50.0 %, redis 25.0 %, computed 25.0 %\n"
+    )
+    with Scripted() as server:
+        assert expected in status(server.address, web).stdout
+        assert json.loads(status(server.address, web, "--json").stdout)["cache"] == {
+            "capacity_tokens": {"memory": 2000, "redis": 500, "folder": 4060},
+            "prompt_tokens": {"computed": 250, "engine": 500, "redis": 250},
+        }
+    assert expected in CliRunner().invoke(paceline, ["cache", "stats", "--http", web]).stdout
 
 
 def test_a_local_cluster_bypasses_the_proxy(web: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,6 +22,7 @@ def test_metrics_cover_steps_the_kv_cache_and_cache_tiers() -> None:
     metrics.record_step(StepRun(StepReport(2, 3, 4, 0, 0, 3, 9), "m", 0, 1, (), error="it broke"))
     tiers.memory.put(Link(bytes(32), None, 5), Record.of(bytes(32), b"12345"))
     tiers.memory.put(Link(b"orphan", b"unknown", 5), Record.of(bytes(32), b"12345"))
+    tiers.prompt_tokens.update(redis=48, computed=5)
     samples = dict(line.rsplit(" ", 1) for line in metrics.text().splitlines() if line[0] != "#")
     found = {name: float(value) for name, value in samples.items()}
     assert (found["paceline_sessions"], found["paceline_rounds_waiting"]) == (2, 0)
@@ -32,6 +33,10 @@ def test_metrics_cover_steps_the_kv_cache_and_cache_tiers() -> None:
     assert (found["paceline_step_rows_total"], found["paceline_step_sessions_total"]) == (7, 4)
     assert (found["paceline_preemptions_total"], found["paceline_recomputed_tokens_total"]) == (3, 9)
     assert found["paceline_failed_steps_total"] == 1
+    sources = [
+        found[f'paceline_cache_prompt_tokens_total{{source="{name}"}}'] for name in ("redis", "folder", "computed")
+    ]
+    assert sources == [48, 0, 5]
     records = {
         name: found[f'paceline_cache_records_total{{event="{name}",tier="memory"}}'] for name in ("kept", "refused")
     }

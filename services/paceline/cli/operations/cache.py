@@ -19,7 +19,13 @@ from paceline.cli.common.ingress_tls import IngressTls, tls_options
 from paceline.cli.common.options import MAX_CONCURRENCY, POSITIVE, address_option, json_option, model_option
 from paceline.cli.common.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
 from paceline.cli.operations.drain import load_trust, require_address, tls_option, token_option, worker_failure
-from paceline.cli.operations.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
+from paceline.cli.operations.status import (
+    STATUS_PATH,
+    cache_usage_lines,
+    format_cache_tiers,
+    parse_cache_tiers,
+    sum_cache_usage,
+)
 from paceline.datasets.layout import MANIFEST_FILE
 from paceline.engine.kv_cache.sizes import PAGE, block_pages
 from paceline.evaluation.conversations import PromptOptions, run_conversation
@@ -28,6 +34,7 @@ from paceline.prefix_cache import maintenance
 from paceline.prefix_cache.plan import INDEX_SOURCE, RECOVERY_SOURCE, CachePlan
 from paceline.prefix_cache.segment_file import Frame
 from paceline.prefix_cache.store import RecordLocation
+from paceline.prefix_cache.usage_report import total_capacities
 from paceline.redis_client.address import Address
 from paceline.redis_client.discovery import usage
 from paceline.runtime.programs.prompt_options import prompt_format_options
@@ -36,6 +43,7 @@ from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
 from paceline.terminal.json_output import print_json
 from paceline.terminal.progress import Step, count_progress, percent_progress
 from paceline.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
+from paceline.types import wire
 from paceline.types.errors import Described, InvalidRequest, PacelineError
 from paceline.types.workers import Side
 from paceline.v1 import verifier_pb2 as pb
@@ -91,18 +99,21 @@ def stats(
         held = _folder_usage(folder)
         click.echo(json.dumps(dataclasses.asdict(held)) if as_json else "\n".join(_folder_lines(held)))
         return
-    tiers = parse_cache_tiers(RouterHttp(http, api_key).get_json(STATUS_PATH))
+    counters = RouterHttp(http, api_key).get_json(STATUS_PATH)
+    tiers = parse_cache_tiers(counters)
     if tiers is None:
         raise Failure(f"{http}: cache statistics require an admin key; see --api-key")
     found = [(tier, *_tier_usage(tier)) for tier in tiers if tier["place"]]
+    summed = sum_cache_usage(counters)
     if as_json:
-        click.echo(
-            json.dumps(
-                [{**tier, **fields, "trouble": tier["trouble"] or failure} for tier, fields, _, failure in found]
-            )
-        )
+        stores = [
+            {**tier, **fields, "trouble": tier["trouble"] or failure}
+            | {key: tokens.get(tier["name"], 0) for key, tokens in (summed or {}).items()}
+            for tier, fields, _, failure in found
+        ]
+        click.echo(json.dumps(stores))
         return
-    click.echo(format_cache_tiers(tiers))
+    click.echo("\n".join([format_cache_tiers(tiers), *cache_usage_lines(summed)]))
     for tier, _, lines, failure in found:
         click.echo("\n".join([f"\n{tier['name']:<10} {tier['place']}", *(lines or [f"           {failure}"])]))
 
@@ -146,11 +157,15 @@ def _folder_lines(held: maintenance.FolderUsage) -> list[str]:
 def _print_tiers(cache: pb.CacheDescription, *, as_json: bool) -> None:
     tiers = {tier.name: dict(sorted(tier.counters.items())) for tier in cache.tiers}
     tenants = {entry.tenant: {"bytes": entry.bytes, "hits": entry.hits} for entry in cache.tenants}
+    own = wire.from_cache_usage(cache.usage)
+    summed = {"capacity_tokens": total_capacities(own.capacities), "prompt_tokens": own.prompt_tokens}
     if as_json:
-        print_json({"tiers": tiers, "tenants": tenants})
+        print_json({"tiers": tiers, "tenants": tenants, **summed})
         return
     if not tiers:
         click.echo("no cache tiers are enabled: verifier.cache.memory_bytes is 0")
+    for line in cache_usage_lines(summed if cache.HasField("usage") else None):
+        click.echo(line)
     for name, counters in tiers.items():
         size = [format_bytes(counters.pop("bytes"))] if "bytes" in counters else []
         click.echo(f"{name:<10} {', '.join([*size, *(f'{count:,} {counter}' for counter, count in counters.items())])}")

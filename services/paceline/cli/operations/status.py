@@ -4,6 +4,7 @@ import dataclasses
 import os
 import shutil
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -18,10 +19,12 @@ from paceline.cli.common.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterH
 from paceline.cli.operations.learning_status import learning_lines
 from paceline.cli.operations.speculation_stats import SpeculationStats
 from paceline.cli.operations.status_details import detail_lines
+from paceline.prefix_cache.usage_report import format_capacities, format_prompt_tokens, total_capacities
 from paceline.terminal.errors import Failure, handle_cli_errors, router_tls_problem
 from paceline.terminal.json_output import print_json
 from paceline.terminal.table import printable
 from paceline.types.capabilities import UP_TO_ROUNDING
+from paceline.types.workers import TierCapacity
 
 STATUS_PATH = "/internal/status"
 METRICS_PATH = "/metrics"
@@ -117,6 +120,7 @@ def gather(
         "models": None,
         "health": None,
         "speculation": None,
+        "cache": None,
         "router": None,
         "neighbours": None,
         "problems": problems,
@@ -140,6 +144,7 @@ def gather(
     if status["router"] and status["router"].keys() == {"models"}:
         problems.append("the router's counters require an admin key; see --api-key")
     elif status["router"]:
+        status["cache"] = sum_cache_usage(status["router"])
         status["neighbours"] = read_neighbours(web)
         try:
             status["speculation"] = _speculation(web, token_rate)
@@ -171,6 +176,26 @@ def parse_cache_tiers(counters: Any) -> list[dict[str, str]] | None:
             tiers = [tier for worker in workers for tier in worker.get("cache", ())]
             return [tier for index, tier in enumerate(tiers) if tier not in tiers[:index]]
     return None
+
+
+def sum_cache_usage(counters: Any) -> dict[str, dict[str, int]] | None:
+    """Return the tiers' capacities and the prompt tokens by source, or None if no connected verifier reports them."""
+    match counters:
+        case {"stats": {"workers": [*workers]}}:
+            usages = [usage for worker in workers if (usage := worker.get("cache_usage"))]
+            stores = [store for usage in usages for store in usage["capacities"]]
+            capacities = [TierCapacity(store["tier"], store["store_id"], store["tokens"]) for store in stores]
+            prompt_tokens = sum((Counter(usage["prompt_tokens"]) for usage in usages), Counter[str]())
+            if capacities or prompt_tokens:
+                return {"capacity_tokens": total_capacities(capacities), "prompt_tokens": dict(prompt_tokens)}
+    return None
+
+
+def cache_usage_lines(usage: Mapping[str, Mapping[str, int]] | None) -> Iterator[str]:
+    if usage is not None:
+        if usage["capacity_tokens"]:
+            yield printable(format_capacities(usage["capacity_tokens"]))
+        yield printable(format_prompt_tokens(usage["prompt_tokens"]))
 
 
 def unused_drafter_lines(counters: Any) -> list[str]:
@@ -300,7 +325,7 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
         click.echo(line)
     tiers = parse_cache_tiers(status["router"])
     if tiers is not None:
-        click.echo(format_cache_tiers(tiers))
+        click.echo("\n".join([format_cache_tiers(tiers), *cache_usage_lines(status["cache"])]))
     match status["router"]:
         case {"stats": {"redis": [_, *_] as users}}:
             click.echo(format_cache_tiers(users, "redis", above=tiers or ()))

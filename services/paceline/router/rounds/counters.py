@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from paceline.speculation.steering import CanaryStatus, FiredRule
 from paceline.types.facts import AheadOutcome, RoundFact
-from paceline.types.workers import CacheTier, LinkCounters, Side, UnusedDrafter
+from paceline.types.workers import CacheTier, CacheUsage, LinkCounters, Side, UnusedDrafter
 
 
 @dataclass(slots=True)
@@ -88,6 +88,7 @@ class WorkerState:
     cache: tuple[CacheTier, ...] = ()  # prefix cache tiers outside the engine
     unused_drafters: tuple[UnusedDrafter, ...] = ()  # draft workers only
     engine: str = ""  # verifiers only, once they have connected
+    cache_usage: CacheUsage | None = None  # verifiers with cache tiers only
 
 
 @dataclass(frozen=True, slots=True)

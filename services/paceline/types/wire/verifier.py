@@ -43,7 +43,7 @@ from paceline.types.wire.common import (
     to_trace,
 )
 from paceline.types.wire.features import from_feed, to_feed
-from paceline.types.workers import CacheTier, HeadInfo, VerifierInfo
+from paceline.types.workers import CacheTier, CacheUsage, HeadInfo, TierCapacity, VerifierInfo
 from paceline.v1 import common_pb2, verifier_pb2
 
 _SOURCES = {int(source): source for source in TokenSource}
@@ -199,6 +199,18 @@ def to_cache(tiers: Iterable[CacheTier]) -> verifier_pb2.VerifyBatchResult:
 
 def from_cache(message: verifier_pb2.VerifyBatchResult) -> tuple[CacheTier, ...]:
     return tuple(CacheTier(tier.name, tier.place, tier.trouble) for tier in message.cache)
+
+
+def to_cache_usage(usage: CacheUsage) -> verifier_pb2.CacheUsage:
+    capacities = [
+        verifier_pb2.TierCapacity(tier=one.tier, store_id=one.store_id, tokens=one.tokens) for one in usage.capacities
+    ]
+    return verifier_pb2.CacheUsage(capacities=capacities, prompt_tokens=usage.prompt_tokens)
+
+
+def from_cache_usage(message: verifier_pb2.CacheUsage) -> CacheUsage:
+    capacities = tuple(TierCapacity(one.tier, one.store_id, one.tokens) for one in message.capacities)
+    return CacheUsage(capacities, dict(message.prompt_tokens))
 
 
 def to_capabilities(capabilities: Capabilities) -> verifier_pb2.Capabilities:

@@ -14,7 +14,16 @@ from paceline.types.capabilities import IMAGES, NATIVE
 from paceline.types.errors import NotFound, quoted
 from paceline.types.messages import HEAD, StepReport
 from paceline.types.requests import Model, Resume
-from paceline.types.workers import AUTO, CacheTier, DrafterInfo, DraftInfo, Side, UnusedDrafter, VerifierInfo
+from paceline.types.workers import (
+    AUTO,
+    CacheTier,
+    CacheUsage,
+    DrafterInfo,
+    DraftInfo,
+    Side,
+    UnusedDrafter,
+    VerifierInfo,
+)
 
 MAX_DEPARTED_MODELS = 64
 MAX_NUMERICS_CLASSES = 1024
@@ -65,6 +74,7 @@ class KnownVerifier(_KnownWorker[VerifierInfo]):
     step: StepReport = field(default_factory=StepReport)  # its latest report
     kv_held: int = 0  # KV cache tokens in use at the last heartbeat
     cache_tiers: tuple[CacheTier, ...] = ()
+    cache_usage: CacheUsage | None = None
     load: VerifierLoad = field(init=False)
 
     side = Side.VERIFIER
