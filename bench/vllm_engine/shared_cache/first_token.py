@@ -31,6 +31,7 @@ from bench.vllm_engine.timed_device import TOKENS, StepTimes
 
 TIERS = ("memory", "redis", "tmpfs", "disk")
 PROMPT_TOKENS = 4096
+NUM_BUSY = 2  # prompts of a round
 STREAM_PROMPT = TOKENS[:16]
 STREAM_TOKENS = 256
 KV_TOKENS = NUM_STREAMS * (STREAM_TOKENS + 2 * PAGE) + PROMPT_TOKENS + 2 * PAGE
@@ -64,15 +65,15 @@ def describe(label: str, timings: Sequence[FirstToken]) -> list[float]:
 
 async def with_defaults(tier: str, server: Server, without: Server, num_rounds: int) -> bool:
     for _ in range(2):  # which store the prompts, and let the verifier measure its store
-        await run_round(server, 0)
+        await run_round(server, NUM_BUSY)
         await asyncio.sleep(2.0)
     sides = {tier: server, f"no tier, beside {tier}": without}
     rounds: dict[str, list[list[FirstToken]]] = {name: [] for name in sides}
     for turn in range(num_rounds):
         for name in stats.alternating(turn, sides):
-            rounds[name].append(await run_round(sides[name], 2))
+            rounds[name].append(await run_round(sides[name], NUM_BUSY))
     met = True
-    for load, part in (("busy", slice(2)), ("idle", slice(2, None))):
+    for load, part in (("busy", slice(NUM_BUSY)), ("idle", slice(NUM_BUSY, None))):
         seconds = [describe(f"{name}, {load}", [one for row in rounds[name] for one in row[part]]) for name in sides]
         met &= stats.goal_at_most(f"first token, {tier}, {load}, against no tier", stats.ratio(*seconds), MAX_SLOWDOWN)
     if tier == "memory":
@@ -138,7 +139,7 @@ async def measure(arguments: Namespace, folder: Path) -> bool:
         for tiers in (arguments.tiers[:1], arguments.tiers[1:3], arguments.tiers[3:]):  # two start at a time
             async with together(*(serving(tier, clusters, arguments.kv_kib, folder) for tier in tiers)) as running:
                 for tier, (server, readers) in zip(tiers, running, strict=True):
-                    await run_round(without := await baseline, 0)
+                    await run_round(without := await baseline, NUM_BUSY)
                     met &= await with_defaults(tier, server, without, arguments.rounds)
                     if readers:
                         met &= await with_loading_forced(tier, server, readers, arguments)
