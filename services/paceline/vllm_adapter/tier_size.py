@@ -29,6 +29,7 @@ _INDEX_BYTES_PER_RECORD = 1024
 _PAGE_TABLE_SHARE = 8 / 4096  # for each process that maps the arena, and again for each rank that pins it
 _FEATURE_COPIES = 2  # of a position of the KV cache
 _NODE_LIMIT_SHARE = 0.75  # a limit above this share of the host's memory is taken for that of all its containers
+_MAX_HOST_SHARE = 0.9  # the rest is for the page cache, and for programs that start later
 _ASSUMED_HOST_GPUS = 8  # where they cannot be counted
 _MIG_INSTANCES = 7  # at most, on one GPU
 
@@ -69,6 +70,7 @@ def choose_budget(
     setting = config.cache.memory_bytes
     if gpu_share is None:
         return DEFAULT_CACHE_BYTES if setting is None else setting
+    gpu_share = min(gpu_share, _MAX_HOST_SHARE)
     if any(os.environ.get(f"{kind}_VISIBLE_DEVICES", "").startswith("MIG-") for kind in ("CUDA", "NVIDIA")):
         gpu_share /= _MIG_INSTANCES
     cache_bytes = _FEATURE_COPIES * info.kv_tokens * sum(info.features.values())

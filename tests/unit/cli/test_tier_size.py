@@ -1,12 +1,21 @@
 """The size of a GPU verifier's memory tier, and of the stores that `serve` starts beside it."""
 
 import pytest
-from paceline.config.verifier import TRANSIT_BYTES
+from paceline.config.verifier import TRANSIT_BYTES, CacheConfig, VerifierConfig
+from paceline.engine.fake.engine import FakeEngine
 from paceline.local.memory import plan_pinned_memory
 from paceline.local.spec import Configurations
 from paceline.runtime.machine.cgroups import MemoryLimit
 from paceline.types.errors import InvalidRequest
-from paceline.vllm_adapter.tier_size import MIN_TIER_BYTES, HostMemory, TierDemand, budget_bytes, read_host_memory
+from paceline.verifier.native.block_cache import block_layout
+from paceline.vllm_adapter.tier_size import (
+    MIN_TIER_BYTES,
+    HostMemory,
+    TierDemand,
+    budget_bytes,
+    choose_budget,
+    read_host_memory,
+)
 
 from tests.unit.cli.gpu_kit import spec_of
 
@@ -99,6 +108,14 @@ def test_a_container_sees_its_limit_its_gpus_and_those_of_the_host(tmp_path, gro
 
 def test_gpus_that_cannot_be_counted_are_taken_for_a_full_node(tmp_path):
     assert read_host_memory(tmp_path).num_gpus == 8
+
+
+@pytest.mark.parametrize(("setting", "gpu_share", "expected"), [(None, None, GIB), (5, None, 5), (None, 1e-9, 0)])
+def test_this_machine_is_asked_only_on_a_gpu(setting, gpu_share, expected):
+    config, engine, lines = VerifierConfig(cache=CacheConfig(memory_bytes=setting)), FakeEngine(), []
+    layout = block_layout(engine.blocks)
+    assert choose_budget(config, engine.info, lines.append, layout, GIB, num_ranks=1, gpu_share=gpu_share) == expected
+    assert ["is free for the prefix cache" in line for line in lines] == [True] * (gpu_share is not None)
 
 
 def planned(line, available_gib):
