@@ -2,13 +2,8 @@
 
 import os
 
-from paceline.config.verifier import DEFAULT_CACHE_BYTES, TRANSIT_BYTES
+from paceline.config.verifier import TRANSIT_BYTES
 from paceline.runtime.machine.memory_files import create_memory_file
-
-
-def budget_bytes(setting: int | None, *, engine_bytes: int, num_ranks: int, is_gpu: bool) -> int:
-    """Return the size of the memory tier. ``engine_bytes`` is what all of the engine's KV cache would take there."""
-    return DEFAULT_CACHE_BYTES if setting is None else setting
 
 
 def create_arena(budget: int) -> int:

@@ -27,7 +27,7 @@ from paceline.prefix_cache.blocks import make_layout_digest
 from paceline.runtime.programs.command import Progress
 from paceline.runtime.programs.process import WARNING
 from paceline.types.images import ImageSpan
-from paceline.vllm_adapter.host_arena import budget_bytes, create_arena
+from paceline.vllm_adapter.host_arena import create_arena
 from paceline.vllm_adapter.images import VllmImages
 from paceline.vllm_adapter.page_copies import FAILED, REPORT, BlockPages, Transfer
 from paceline.vllm_adapter.requests import cache_salt
@@ -67,7 +67,7 @@ class VllmBlockCache:
     Args:
         head: Identifies the head whose pages are among the target's. Empty without one.
         restart_requests: Makes vLLM free the running requests, which caches their checkpoints, and add them again.
-        memory_bytes: The setting for the memory tier's size.
+        choose_budget: Returns the memory tier's size, given the layout and the bytes of the engine's whole KV cache.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class VllmBlockCache:
         images: VllmImages | None,
         *,
         numerics_class: str,
-        memory_bytes: int | None,
+        choose_budget: Callable[[BlockLayout, int], int],
         progress: Progress,
     ) -> None:
         self.core = core
@@ -96,7 +96,7 @@ class VllmBlockCache:
             if reason := why_unsupported(core):
                 raise _UnsupportedError(reason)
             self.layout = self._describe([all_groups[index] for index in self.group_ids], head, numerics_class)
-            self.description = self._connect(memory_bytes, progress)
+            self.description = self._connect(choose_budget, progress)
         except _UnsupportedError as error:
             self.close()
             self.description = CacheDescription(unsupported=str(error))
@@ -173,14 +173,15 @@ class VllmBlockCache:
             lookahead=lookahead,
         )
 
-    def _connect(self, memory_bytes: int | None, progress: Progress) -> CacheDescription:
+    def _connect(self, choose_budget: Callable[[BlockLayout, int], int], progress: Progress) -> CacheDescription:
         """Create the arena, and have every rank map and pin it."""
         num_ranks = self.core.vllm_config.parallel_config.world_size
         sizes = zip(self.layout.groups, self.page_tokens, strict=True)
         page_bytes = max(group.block_bytes * tokens // group.block_tokens for group, tokens in sizes)
         engine_bytes = self.core.scheduler.kv_cache_config.num_blocks * page_bytes
         is_gpu = not current_platform.is_cpu()
-        budget = budget_bytes(memory_bytes, engine_bytes=engine_bytes, num_ranks=num_ranks, is_gpu=is_gpu)
+        if not (budget := choose_budget(self.layout, engine_bytes)):
+            raise _UnsupportedError("too little host memory is free; add memory, or raise its limit")
         if is_gpu:
             progress(f"pinning {format_bytes(budget)} of host memory for the prefix cache")
         self._descriptors.append(arena := create_arena(budget))

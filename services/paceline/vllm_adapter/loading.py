@@ -48,6 +48,7 @@ from paceline.vllm_adapter.registration import register
 from paceline.vllm_adapter.release import installed_release
 from paceline.vllm_adapter.resources import vllm_resources
 from paceline.vllm_adapter.step_inputs import SUPPRESSED_KEY
+from paceline.vllm_adapter.tier_size import choose_budget
 from paceline.vllm_adapter.widths import Widths, captured_batch_sizes
 
 MIN_HEAD_CONTEXT = 4096  # an optional head must leave this much
@@ -156,14 +157,16 @@ def start(
     if model_config.use_mla:
         engine.needs_exact_lengths = not all(core.model_executor.collective_rpc("mla_decodes_any_width"))
     if config.share_prefixes and config.cache.memory_bytes != 0:
+        gpu_share = None if current_platform.is_cpu() else vllm_config.cache_config.resolved_gpu_memory_utilization
+        num_ranks, report = vllm_config.parallel_config.world_size, progress or (lambda line: None)
         engine.block_cache = VllmBlockCache(
             core,
             head_facts,
             engine.restart_requests,
             engine.images,
             numerics_class=numerics.prefix_class(engine.info),
-            memory_bytes=config.cache.memory_bytes,
-            progress=progress or (lambda line: None),
+            choose_budget=partial(choose_budget, config, engine.info, report, num_ranks=num_ranks, gpu_share=gpu_share),
+            progress=report,
         )
     return engine
 
