@@ -43,7 +43,7 @@ class Target:
 
     def request(self, num_blocks=3, *, extra=5, max_tokens=4, **options):
         """Return a session whose prompt fills ``num_blocks``, and transformers' output."""
-        length = num_blocks * self.engine.block_cache.layout.alignment + extra
+        length = (num_blocks and num_blocks * self.engine.block_cache.layout.alignment) + extra
         source = opening(tokens=random.Random(length).choices(range(256), k=length), max_tokens=max_tokens, **options)
         return source, reference_tokens(self.model, source.tokens, source.sampling)
 
@@ -167,6 +167,9 @@ async def new_verifier(target, *, progress=print, **cache):
                 await until(lambda: "discovery" not in tiers.states()[1].trouble, "Redis to be discovered")
             async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
                 yield Client(VerifierServiceStub(channel), service, tiers)
+            if (connector := service._executor._kv_connector) is not None:  # the next verifier uses the same engine
+                verifier.on_end = lambda session, failed: None
+                await bounded(connector._saver.wait_until_stored())
             verifier.check_integrity()
             assert not service.failed.is_set()
         finally:

@@ -116,6 +116,7 @@ class TierCapacity:
 class CacheUsage:
     capacities: tuple[TierCapacity, ...] = ()
     prompt_tokens: dict[str, int] = field(default_factory=dict)  # since the verifier started, by PROMPT_SOURCES
+    redis_read_cost: float = 0.0  # of a token, relative to computing it; at most 1
 
 
 @dataclass(frozen=True, slots=True)

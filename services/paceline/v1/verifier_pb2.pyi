@@ -399,7 +399,7 @@ class TierCapacity(_message.Message):
     def __init__(self, tier: _Optional[str] = ..., store_id: _Optional[str] = ..., tokens: _Optional[int] = ...) -> None: ...
 
 class CacheUsage(_message.Message):
-    __slots__ = ("capacities", "prompt_tokens")
+    __slots__ = ("capacities", "prompt_tokens", "redis_read_cost")
     class PromptTokensEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -409,9 +409,11 @@ class CacheUsage(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     CAPACITIES_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    REDIS_READ_COST_FIELD_NUMBER: _ClassVar[int]
     capacities: _containers.RepeatedCompositeFieldContainer[TierCapacity]
     prompt_tokens: _containers.ScalarMap[str, int]
-    def __init__(self, capacities: _Optional[_Iterable[_Union[TierCapacity, _Mapping]]] = ..., prompt_tokens: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    redis_read_cost: float
+    def __init__(self, capacities: _Optional[_Iterable[_Union[TierCapacity, _Mapping]]] = ..., prompt_tokens: _Optional[_Mapping[str, int]] = ..., redis_read_cost: _Optional[float] = ...) -> None: ...
 
 class VerifyBatchResult(_message.Message):
     __slots__ = ("results", "step", "heartbeat", "leaving", "cache", "plain", "later_steps", "verdicts", "cache_usage")

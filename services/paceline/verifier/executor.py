@@ -35,6 +35,10 @@ class Executor(ABC):
         """Send any context features that have become due."""
         self._feature_sender.wake()
 
+    def read_cost(self, tier: str) -> float:
+        """Return the time to read a token from a store, relative to computing it. It is at most 1."""
+        return 1.0 if self._kv_connector is None else self._kv_connector.read_cost(tier)
+
     async def flush(self) -> None:
         """Write the sessions' KV blocks to the cache tiers, in bounded time."""
         if self._kv_connector is not None:

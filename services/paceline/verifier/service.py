@@ -202,7 +202,8 @@ class VerifierService(WorkerService, VerifierServiceServicer):
 
     def _cache_usage(self) -> CacheUsage:
         assert self._tiers is not None
-        return CacheUsage(self._capacity.capacities if self._capacity else (), dict(self._tiers.prompt_tokens))
+        capacities = self._capacity.capacities if self._capacity else ()
+        return CacheUsage(capacities, dict(self._tiers.prompt_tokens), self._executor.read_cost("redis"))
 
     async def FindImages(self, request: pb.FindImagesRequest, context: Context) -> pb.FindImagesResponse:  # noqa: N802
         async with abort_on_error(context):

@@ -441,6 +441,15 @@ async def test_a_store_that_is_slower_than_the_prefill_is_not_waited_for(store):
         assert (rig.engine.loaded, rig.tiers.counters()["store"]["declined"]) == ([], 5)
 
 
+async def test_routers_are_told_what_a_read_costs_against_the_prefill():
+    async with running(Store(), Engine(prefill_token_s=320e-9)) as rig:  # a token has 32 bytes
+        costs = [rig.executor.read_cost("store")]
+        for seconds in (5.0, 50.0):
+            rig.tiers.tiers[0].speed.record_probe(10**9, seconds)
+            costs.append(rig.executor.read_cost("store"))
+    assert costs == [0.1, 0.5, 1.0]
+
+
 async def test_full_blocks_are_not_loaded_without_a_checkpoint_after_them():
     store = Store()
     async with running(store, Engine(layout=RECURRENT)) as first:

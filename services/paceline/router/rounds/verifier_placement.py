@@ -144,9 +144,12 @@ class VerifierPlacement:
         return Prefill(len(session.tokens), cached_tokens, shared_tokens)
 
     def _shared_tokens(self, session: Session, num_tokens: int) -> int:
-        """Return how much of a prefix that some verifier has received can be loaded by all."""
+        """Return how much of a prefix that some verifier has received can be loaded by all.
+
+        A slow load counts as a shorter prefix. With a large model on a GPU, it may save nothing.
+        """
         verifiers = self._state.workers.serving(session.model.model_id)
-        if not num_tokens or not all(verifier.has_shared_cache for verifier in verifiers):
+        if not num_tokens or not (saving := min((one.shared_cache_saving for one in verifiers), default=0.0)):
             return 0
         num_blocks = num_tokens // HASH_BLOCK_TOKENS
         last_block = slice(num_blocks - 1, num_blocks)
@@ -155,7 +158,7 @@ class VerifierPlacement:
             is_being_computed = other.prefix_hashes[last_block] == session.prefix_hashes[last_block]
             if is_being_computed and other.verifier is not None:
                 num_tokens = min(num_tokens, other.verifier.expected_cached_tokens)
-        return num_tokens
+        return round(saving * num_tokens)
 
     def serving(self, session: Session) -> list[KnownVerifier]:
         """Return the verifiers that could run the session, ignoring capacity."""

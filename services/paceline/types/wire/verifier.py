@@ -205,12 +205,14 @@ def to_cache_usage(usage: CacheUsage) -> verifier_pb2.CacheUsage:
     capacities = [
         verifier_pb2.TierCapacity(tier=one.tier, store_id=one.store_id, tokens=one.tokens) for one in usage.capacities
     ]
-    return verifier_pb2.CacheUsage(capacities=capacities, prompt_tokens=usage.prompt_tokens)
+    return verifier_pb2.CacheUsage(
+        capacities=capacities, prompt_tokens=usage.prompt_tokens, redis_read_cost=usage.redis_read_cost
+    )
 
 
 def from_cache_usage(message: verifier_pb2.CacheUsage) -> CacheUsage:
     capacities = tuple(TierCapacity(one.tier, one.store_id, one.tokens) for one in message.capacities)
-    return CacheUsage(capacities, dict(message.prompt_tokens))
+    return CacheUsage(capacities, dict(message.prompt_tokens), message.redis_read_cost)
 
 
 def to_capabilities(capabilities: Capabilities) -> verifier_pb2.Capabilities:

@@ -27,6 +27,8 @@ from paceline.verifier.verifier import Verifier
 FLUSH_TIMEOUT_S = 5.0  # part of the drain time; rounds continue meanwhile
 MAX_RECENT_PROMPTS = 16  # written to the stores at shutdown
 SAVE_RECENT_TIMEOUT_S = 15.0  # part of the drain time
+TYPICAL_PREFIX_TOKENS = 8192
+ASSUMED_BYTES_PER_S = 1e9  # of a store that has not been read yet
 
 
 class KvConnector:
@@ -100,6 +102,16 @@ class KvConnector:
             cached = next((other for other in self._recent if other.prefix.chain.ledger is session.ledger), None)
         if cached is not None:
             self._saver.save(cached, end, checkpoints)
+
+    def read_cost(self, name: str) -> float:
+        """See ``Executor.read_cost``. It is rounded, because routers are told of every change."""
+        speed = next((tier.speed for tier in self._tiers.tiers if tier.name == name), None)
+        if speed is None:
+            return 1.0
+        num_bytes = TYPICAL_PREFIX_TOKENS * self._engine.layout.token_bytes
+        read_s = speed.seconds(num_bytes) if speed.is_measured else num_bytes / ASSUMED_BYTES_PER_S
+        prefill_s = self._pricing.prefill_s(0, TYPICAL_PREFIX_TOKENS)
+        return round(read_s / prefill_s, 1) if read_s < prefill_s else 1.0
 
     async def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> None:
         """Write all sessions' blocks to the stores, so that verifiers taking them over need not recompute them."""

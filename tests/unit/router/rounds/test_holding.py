@@ -8,7 +8,7 @@ from paceline.placement.start import LatencyTargets
 from paceline.placement.ticket import Ticket
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
-from paceline.types.workers import CacheTier
+from paceline.types.workers import CacheTier, CacheUsage
 
 from tests.scripts.test_rounds import Router
 from tests.unit.router.rounds.test_rounds import played
@@ -159,11 +159,15 @@ def test_a_resumed_session_gets_the_next_free_place(router):
     assert "open held" not in lines
 
 
-@pytest.mark.parametrize(("commands", "chosen"), [([], "v"), (["opened first", "verdict first 4"], "w")])
-def test_a_prefix_is_in_the_shared_cache_only_once_it_is_computed(commands, chosen):
+@pytest.mark.parametrize(
+    ("is_computed", "read_cost", "chosen"), [(False, 0.0, "v"), (True, 0.0, "w"), (True, 0.1, "w"), (True, 0.8, "v")]
+)
+def test_a_prefix_goes_to_another_verifier_once_it_is_computed_if_that_loads_it_fast(is_computed, read_cost, chosen):
+    commands = ["opened first", "verdict first 4"] if is_computed else []
     router = played("verifier v", "verifier w")
     for verifier in router.rounds.workers.verifiers.values():
         verifier.info = replace(verifier.info, context_length=4096)
         verifier.record_cache_tiers((CacheTier("redis"),))
+        verifier.cache_usage = CacheUsage(redis_read_cost=read_cost)
     options = f"mode=off prompt={','.join(['7'] * 2048)}"
     assert f"open second on {chosen}" in said(router, f"submit first {options}", *commands, f"submit second {options}")

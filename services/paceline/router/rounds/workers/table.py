@@ -84,8 +84,11 @@ class KnownVerifier(_KnownWorker[VerifierInfo]):
         self.load = VerifierLoad(self.address, self.sessions, CostCurve(self.info.cost_curve), interleaves=is_native)
 
     @property
-    def has_shared_cache(self) -> bool:
-        return any(tier.name == "redis" and not tier.trouble for tier in self.cache_tiers)
+    def shared_cache_saving(self) -> float:
+        """The share of a prefill's time that it saves by loading another verifier's prefix."""
+        if not any(tier.name == "redis" and not tier.trouble for tier in self.cache_tiers):
+            return 0.0
+        return 1 - (self.cache_usage.redis_read_cost if self.cache_usage else 0.0)
 
     def record_cache_tiers(self, tiers: tuple[CacheTier, ...]) -> None:
         self.cache_tiers = tiers
