@@ -16,6 +16,7 @@ pytestmark = pytest.mark.quick
 
 # The members that we read, assign, call or override, by class.
 INTERNALS = {
+    "config:CacheConfig": "get_resolved_kv_cache_layout resolved_gpu_memory_utilization",
     "config:CompilationConfig": "static_forward_context",
     "config:SchedulerConfig": "async_scheduling max_num_active_seqs",
     "config:SpeculativeConfig": """

@@ -19,15 +19,16 @@ from vllm.v1.engine.core import EngineCore
 from vllm.v1.kv_cache_interface import MambaSpec
 from vllm.v1.request import Request
 
+from paceline.config.verifier import TRANSIT_BYTES
 from paceline.engine.kv_cache.block_cache import CacheDescription
 from paceline.engine.kv_cache.block_layout import Block, BlockLayout, LayerGroup, Part, piece_sizes
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.kv_cache.sizes import block_pages
 from paceline.prefix_cache.blocks import make_layout_digest
+from paceline.runtime.machine.memory_files import create_memory_file
 from paceline.runtime.programs.command import Progress
 from paceline.runtime.programs.process import WARNING
 from paceline.types.images import ImageSpan
-from paceline.vllm_adapter.host_arena import create_arena
 from paceline.vllm_adapter.images import VllmImages
 from paceline.vllm_adapter.page_copies import FAILED, REPORT, BlockPages, Transfer
 from paceline.vllm_adapter.requests import cache_salt
@@ -174,7 +175,7 @@ class VllmBlockCache:
         )
 
     def _connect(self, choose_budget: Callable[[BlockLayout, int], int], progress: Progress) -> CacheDescription:
-        """Create the arena, and have every rank map and pin it."""
+        """Create the arena, which ends with the last process that maps it, and have every rank pin it."""
         num_ranks = self.core.vllm_config.parallel_config.world_size
         sizes = zip(self.layout.groups, self.page_tokens, strict=True)
         page_bytes = max(group.block_bytes * tokens // group.block_tokens for group, tokens in sizes)
@@ -184,7 +185,8 @@ class VllmBlockCache:
             raise _UnsupportedError("too little host memory is free; add memory, or raise its limit")
         if is_gpu:
             progress(f"pinning {format_bytes(budget)} of host memory for the prefix cache")
-        self._descriptors.append(arena := create_arena(budget))
+        self._descriptors.append(arena := create_memory_file("paceline-kv"))
+        os.ftruncate(arena, budget + TRANSIT_BYTES)
         pipes = [os.pipe() for _ in range(num_ranks)]
         self._descriptors += chain.from_iterable(pipes)
         self._reports = [reading for reading, _ in pipes]

@@ -48,25 +48,28 @@ class BlockCacheServer:
         serve_pipelined_calls("kv-copies", sockets.copies, sockets, Call, self._begin)
 
     def _look_up(self, call: Call) -> Answer:
-        prefix, layout = self._prefix(call).blocks, self._cache.description.layout
-        num_resident = prefix.count_resident(*call.numbers)
+        return self._count(self._prefix(call).blocks, *call.numbers)
+
+    def _count(self, prefix: CachedPrefix, limit: int) -> Answer:
+        layout = self._cache.description.layout
+        num_resident = prefix.count_resident(limit)
         num_resumable = prefix.count_resumable(num_resident) if layout and layout.has_checkpoints else num_resident
         return Answer([num_resident, num_resumable, prefix.count_in_use(num_resident)])
 
     def _begin(self, call: Call) -> Callable[[], Answer]:
         """Queue a call, and return the function that waits for its answer. If that raises, blocks are computed."""
-        submit = self._jobs.between_steps
         if call.method == "checkpoint_requests":
             self._drop(call)
-            return partial(_after, submit(self._cache.checkpoint_requests))
-        prefix = self._prefix(call)
-        blocks = prefix.blocks
+            return partial(_after, self._jobs.between_steps(self._cache.checkpoint_requests))
+        return self._begin_on(self._prefix(call), call)
+
+    def _begin_on(self, prefix: _Prefix, call: Call) -> Callable[[], Answer]:
+        submit, blocks = self._jobs.between_steps, prefix.blocks
         match call.method:
             case "look_up_later":
-                return submit(partial(self._look_up, call._replace(dropped=()))).result
+                return submit(partial(self._count, blocks, *call.numbers)).result
             case "checkpoints":
-                positions = submit(lambda: list(map(blocks.count_resumable, call.numbers)))
-                return lambda: Answer(positions.result())
+                return submit(lambda: Answer(list(map(blocks.count_resumable, call.numbers)))).result
             case "read":
                 return partial(self._end_read, blocks, submit(partial(blocks.read, call.blocks, call.numbers)))
             case "begin_load":
