@@ -83,7 +83,7 @@ class PageCopier:
         self._pipe = os.open(pipe_path, os.O_WRONLY)
         buffer_bytes = max(BUFFER_BYTES, max_block_bytes)
         self._buffer = torch.empty(buffer_bytes, dtype=torch.uint8, device=self._device)
-        return all(host_register(region.data_ptr(), len(region)) for region in self._arena.split(REGION_BYTES))
+        return all(host_register(region.data_ptr(), len(region)) for region in torch.split(self._arena, REGION_BYTES))
 
     def start(self, transfers: Sequence[Transfer]) -> None:
         """It never raises, which would desynchronise the ranks."""
@@ -140,7 +140,7 @@ class PageCopier:
             if to_device:
                 torch._foreach_copy_(on_device, on_host, non_blocking=True)  # one call, without the GIL
             for layer, part in zip(layers, parts, strict=True):
-                pages, rows = _as_words(layer, part.unflatten(1, layer.shape[1:]))
+                pages, rows = _as_words(layer, torch.unflatten(part, 1, layer.shape[1:]))
                 if to_device:
                     pages[index] = rows
                 else:
