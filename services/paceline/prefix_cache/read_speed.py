@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 SETTLING_S = 0.5  # a store must change its speed for about this long before its estimate follows
-BATCH_S = 0.005  # of one read: long enough to repay its thread, and short enough to overlap with its use
+BATCH_S = 0.01  # of one read: long enough to repay its thread, and short enough to overlap with its use
 MAX_BATCH_BYTES = 32 << 20
 MAX_DEPTH = 16
 EPOCH_S = 0.04  # for which a depth is measured, at least
