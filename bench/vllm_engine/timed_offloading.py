@@ -54,8 +54,9 @@ class _OutputWithTransfers(PendingOutput):
     """Like vLLM's own output, it also reports the transfers that ended while its step ran."""
 
     def __init__(self, sampled: PendingOutput, connector_output: Any, add_transfers: Any) -> None:
+        assert sampled.output is not None
         super().__init__(sampled.output, sampled.ready_at_s)
-        self.output.kv_connector_output = connector_output
+        sampled.output.kv_connector_output = connector_output
         self._add_transfers = add_transfers
 
     def result(self, timeout: float | None = None) -> Any:

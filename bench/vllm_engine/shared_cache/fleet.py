@@ -134,6 +134,7 @@ class Fleet:
                         if verifier.restarts >= num_losses and verifier.state is ChildState.READY:
                             break
                         await asyncio.sleep(servers.POLL_S)
+                assert verifier.pid is not None
                 await asyncio.sleep(3.0)  # for the router to find it
                 await self._lose(f"Paceline, {loss}", run, partial(os.kill, verifier.pid, LOSSES[loss][0]))
 
@@ -162,7 +163,7 @@ class Fleet:
 
     def _offloading_args(self) -> tuple[str, ...]:
         module = "bench.vllm_engine.timed_offloading"
-        options = {"spec_module_path": module, "spec_name": "TimedOffloadingSpec"}
+        options: dict[str, object] = {"spec_module_path": module, "spec_name": "TimedOffloadingSpec"}
         options |= {"cpu_bytes_to_use": self._host_bytes, "offload_prompt_only": False}
         config = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": options}
         return (

@@ -69,7 +69,7 @@ class Blocks:
     def _receive(self, link: socket.socket) -> None:
         for key, view in zip(self._keys, self._views, strict=True):
             link.sendall(f"GET {key}\r\n".encode())
-            frame = [bytearray(len(f"${len(view)}\r\n")), view, bytearray(2)]
+            frame: list[bytearray | memoryview] = [bytearray(len(f"${len(view)}\r\n")), view, bytearray(2)]
             received, *_ = link.recvmsg_into(frame, 0, socket.MSG_WAITALL)
             assert received == sum(map(len, frame))
             xxh3_64_intdigest(view)
@@ -96,6 +96,7 @@ def _lmcache(name: str) -> Any:
     folder = cache_folder.ensure_built(target, _install, log_elapsed)
     spec = importlib.machinery.PathFinder.find_spec(name, [str(folder)])
     assert spec is not None, name
+    assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
