@@ -159,10 +159,16 @@ class Tier:
         while True:
             await self._has_work.wait()
             self._has_work.clear()
-            await self.write(())
-            while self._queue:
-                await self.write([self._queue[0]])
-                self._queued_bytes -= len(self._queue.popleft().pages)
+            await self.write_queued()
+
+    async def write_queued(self) -> None:
+        while self._queue:
+            num_bytes = len(self._queue[0].pages)
+            try:
+                await self.write([self._queue.popleft()])
+            finally:
+                self._queued_bytes -= num_bytes
+        await self.write(())  # for deletions, and for a write that another caller has begun
 
     async def _allocate_in_turn(self, links: Sequence[Link], limit_s: float) -> list[Record] | None:
         """Wait until another read may start, and memory is free. Return None if a read times out meanwhile.

@@ -90,26 +90,28 @@ class Loader:
 
     async def _read_ahead(self, chain: Chain, residence: Residence) -> None:
         """Bring a waiting session's blocks from the stores into memory. It runs until cancelled."""
-        memory = self._tiers.memory
         if not self._tiers.tiers or residence.num_resumable == chain.end:
             return
         num_bytes = 0
         try:
             async with self._reading_ahead:
-                spare_bytes = int(READ_AHEAD_SHARE * memory.budget) - self._read_ahead_bytes
+                spare_bytes = int(READ_AHEAD_SHARE * self._tiers.memory.budget) - self._read_ahead_bytes
                 # From the start, because the memory tier keeps no block without those before it.
                 blocks = next(batches(chain.full_blocks(0, chain.end), spare_bytes), ())
                 if 0 < (wanted_bytes := sum(block.num_bytes for block in blocks)) <= spare_bytes:
                     num_bytes = wanted_bytes
                     self._read_ahead_bytes += num_bytes
-                    found = await self._tiers.find(links_of(blocks), FREE)
-                    async with aclosing(self._tiers.read(found, chain.tenant)) as reading:
-                        async for records in reading:
-                            if not any(record and record.key in memory for record in records):  # as at a quota
-                                break
+                    await self._read_into_memory(blocks, chain.tenant)
             await asyncio.Event().wait()
         finally:
             self._read_ahead_bytes -= num_bytes
+
+    async def _read_into_memory(self, blocks: Sequence[KeyedBlock], tenant: str) -> None:
+        found = await self._tiers.find(links_of(blocks), FREE)
+        async with aclosing(self._tiers.read(found, tenant)) as reading:
+            async for records in reading:
+                if not any(record and record.key in self._tiers.memory for record in records):  # as at a quota
+                    return
 
     async def _after_other_loads(self, prefix: LoadTarget, residence: Residence) -> Residence:
         chain = prefix.chain

@@ -97,6 +97,8 @@ class Saver:
             await asyncio.wait(self._under_way)
         for writer in self._writers:
             await writer.is_idle.wait()
+        for tier in self._tiers.tiers:
+            await tier.write_queued()
 
     async def _save_when_due(self) -> None:
         while True:
