@@ -62,7 +62,7 @@ services:
     image: valkey/valkey:8.1.3
     user: valkey
     command: [valkey-server, --bind, 0.0.0.0, --protected-mode, "no", --save, "", --maxmemory, 1gb,
-      --maxmemory-policy, allkeys-lru, --lazyfree-lazy-eviction, "yes"]
+      --maxmemory-policy, allkeys-lru, --maxmemory-samples, "64", --lazyfree-lazy-eviction, "yes"]
 
   jaeger:
     <<: *confined

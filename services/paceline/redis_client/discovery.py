@@ -159,12 +159,12 @@ def warnings(info: Mapping[str, str], settings: Mapping[str, str], *, private: b
         private: whether the server is local or password-protected.
     """
     if not info:
-        yield "cannot read the server's configuration: set maxmemory, and set maxmemory-policy to allkeys-lfu"
+        yield "cannot read the server's configuration: set maxmemory, and set maxmemory-policy to allkeys-lru"
     elif info.get("maxmemory") == "0":
         yield "the server has no memory limit and can exhaust the host's memory: set maxmemory"
     policy = info.get("maxmemory_policy", "")
     if info and not policy.startswith("allkeys-"):
-        yield f"maxmemory-policy is {policy or 'unknown'}, so writes fail when memory is full: set it to allkeys-lfu"
+        yield f"maxmemory-policy is {policy or 'unknown'}, so writes fail when memory is full: set it to allkeys-lru"
     if settings.get("lazyfree-lazy-eviction") == "no":
         yield "evicting large values blocks all clients: set lazyfree-lazy-eviction to yes"
     limit = _replica_limit(settings.get("client-output-buffer-limit", ""))

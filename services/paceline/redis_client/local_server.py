@@ -140,6 +140,8 @@ def _options(folder: Path, max_bytes: int, free_cpus: int) -> list[str]:
     return [
         "--port", "0", "--unixsocket", f"{folder}/s", "--unixsocketperm", "700", "--dir", str(folder),
         "--save", "", "--appendonly", "no", "--set-proc-title", "no",  # a title would overwrite the environment
-        "--maxmemory", str(max_bytes), "--maxmemory-policy", "allkeys-lfu", "--lazyfree-lazy-eviction", "yes",
+        "--maxmemory", str(max_bytes), "--lazyfree-lazy-eviction", "yes",
+        # A prefix ends at its first missing block. LFU, or a rough LRU, would evict some blocks of every new one.
+        "--maxmemory-policy", "allkeys-lru", "--maxmemory-samples", "64",
         "--io-threads", str(max(1, min(free_cpus, MAX_IO_THREADS))),
     ]  # fmt: skip

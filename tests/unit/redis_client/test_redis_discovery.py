@@ -61,7 +61,7 @@ def test_versions_that_are_too_old_are_refused() -> None:
     [
         ({}, {}, ""),
         ({"maxmemory": "0"}, {}, "set maxmemory"),
-        ({"maxmemory_policy": "noeviction"}, {}, "set it to allkeys-lfu"),
+        ({"maxmemory_policy": "noeviction"}, {}, "set it to allkeys-lru"),
         ({}, {"lazyfree-lazy-eviction": "no"}, "set lazyfree-lazy-eviction to yes"),
         (
             {"connected_slaves": "1"},

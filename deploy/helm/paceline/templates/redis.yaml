@@ -30,7 +30,8 @@ spec:
           image: {{ .values.image }}
           {{- include "paceline.confined" . | nindent 10 }}
           command: [valkey-server, --bind, $(POD_IP), --requirepass, $(REDIS_PASSWORD), --save, "",
-            --maxmemory, {{ $memoryMib }}mb, --maxmemory-policy, allkeys-lru, --lazyfree-lazy-eviction, "yes"]
+            --maxmemory, {{ $memoryMib }}mb, --maxmemory-policy, allkeys-lru, --lazyfree-lazy-eviction, "yes"
+            {{- if not $isTrial }}, --maxmemory-samples, "64"{{ end }}]
           env:
             {{- include "paceline.podEnv" . | nindent 12 }}
             {{- include "paceline.cache.env" (list $ "redis") | trim | nindent 12 }}
