@@ -59,10 +59,6 @@ vllm_agents:
   "transcripts, 1 at a time, a head at 80 %, *": 1.03
   "transcripts, 16 at a time, a head at 80 %, *": 1.01
 
-vllm_cache:
-  "agents, 8 KiB per token, *": 1.3
-  "agents, 32 KiB per token, *": 5.7
-
 # Conditions that are enforced at another value than the printed one.
 
 agent_loop:

@@ -16,6 +16,7 @@ import signal
 import time
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from itertools import pairwise, zip_longest
 from pathlib import Path
@@ -24,8 +25,10 @@ from typing import NamedTuple
 from uuid import uuid4
 
 import aiohttp
+import psutil
 from paceline.engine.kv_cache.prefix import hash_pages
 from paceline.local.child import ChildState
+from paceline.local.cluster import LocalCluster
 from tokenizers import Tokenizer
 
 from bench.lib import stats, transcripts
@@ -102,6 +105,17 @@ async def replay(
     return Outcome(num_timed / (ends_s[num_agents + num_timed - 1] - started_s), num_computed)
 
 
+async def _hold_replacement(cluster: LocalCluster, lost_pid: int) -> None:
+    """Keep a new verifier from loading on these cores, until cancelled. A lost `vllm serve` is not replaced either."""
+    with ExitStack() as stack:
+        while (pid := cluster.processes["verifier-0"].pid) in {lost_pid, None}:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        replacement = psutil.Process(pid)
+        replacement.suspend()
+        stack.callback(replacement.resume)
+        await asyncio.Event().wait()
+
+
 class Fleet:
     def __init__(self, arguments: Namespace, folder: Path) -> None:
         self._arguments = arguments
@@ -136,7 +150,9 @@ class Fleet:
                         await asyncio.sleep(servers.POLL_S)
                 assert verifier.pid is not None
                 await asyncio.sleep(3.0)  # for the router to find it
+                holding = asyncio.create_task(_hold_replacement(cluster, verifier.pid))
                 await self._lose(f"Paceline, {loss}", run, partial(os.kill, verifier.pid, LOSSES[loss][0]))
+                holding.cancel()
 
     async def run_vllm(self, rival: str) -> None:
         name, _ = RIVALS[rival]
