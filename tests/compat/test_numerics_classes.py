@@ -67,6 +67,6 @@ def test_fusing_more_layers_changes_the_key_of_every_stored_page(family, fused_i
         name = numerics_class(engine.info.numerics | {"fused_layers": fused_layers})
         return set(hash_prompt(make_salt(name, "tenant", page=PAGE), tokens[:-1], PAGE))
 
-    looked_up = set(engine.blocks.page_hashes("tenant", tokens))
+    looked_up = set(hash_prompt(make_salt(engine.blocks.numerics_class, "tenant", page=PAGE), tokens[:-1], PAGE))
     assert looked_up == hashes("2") != set()
     assert looked_up.isdisjoint(hashes(fused_in_58cdeba))

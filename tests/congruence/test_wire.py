@@ -231,7 +231,7 @@ PAIRS: list[Any] = [
     pytest.param(wants, wire.to_want, wire.from_want, id="want"),
     pytest.param(resources, wire.to_resources, wire.from_resources, id="resources"),
     pytest.param(caches, wire.to_cache, wire.from_cache, id="cache"),
-    pytest.param(cache_usages, wire.to_cache_usage, wire.from_cache_usage, id="cache usage"),
+    pytest.param(cache_usages, wire.to_cache_usage, wire.from_cache_usage, id="cache_usage"),
     pytest.param(
         st.dictionaries(st.integers(0, 99), st.text(), min_size=1).map(VocabularyDigest.of),
         wire.to_vocabulary,

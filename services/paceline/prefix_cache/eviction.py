@@ -66,8 +66,8 @@ class EvictionPolicy:
                 self._move(block, self._protected)
         self._demote_excess()
 
-    def admit(self, key: bytes, size: int, parent: bytes | None) -> list[bytes]:
-        """Insert a block, which counts as its first use, and return the evicted keys.
+    def admit(self, key: bytes, size: int, parent: bytes | None, *, is_reused: bool = False) -> list[bytes]:
+        """Insert a block, which counts as its first use unless ``is_reused``, and return the evicted keys.
 
         They include ``key`` itself if the block does not fit or its parent is absent. A block already present is left
         unchanged.
@@ -84,7 +84,7 @@ class EvictionPolicy:
         block = self._blocks[key] = _Block(key, size, parent_block)
         if parent_block is not None:
             parent_block.children[key] = block
-        protect = was_ghost and (parent_block is None or parent_block.lru is self._protected)
+        protect = (was_ghost or is_reused) and (parent_block is None or parent_block.lru is self._protected)
         self._move(block, self._protected if protect else self._probation)
         self._demote_excess()
         evicted = []

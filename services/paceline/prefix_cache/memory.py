@@ -99,7 +99,7 @@ class MemoryTier:
             self._evict([self._policy.next_victim])
         return record
 
-    def put(self, link: Link, record: Record, owner: str = "") -> bool:
+    def put(self, link: Link, record: Record, owner: str = "", *, is_reused: bool = False) -> bool:
         """Add a record and return whether its key is now present. All records of a chain must have the same owner.
 
         Insertion counts as a use, as does reinsertion after eviction. So call this when a block is computed, not when
@@ -113,7 +113,8 @@ class MemoryTier:
             self.owners[owner] = Owner((self._policy,) if quota is None else (EvictionPolicy(quota), self._policy))
         account = self.owners[owner]
         for policy in account.policies:
-            self._evict([other for other in policy.admit(key, size, link.parent) if other != key])
+            removed = policy.admit(key, size, link.parent, is_reused=is_reused)
+            self._evict([other for other in removed if other != key])
             if key not in policy:
                 for owner_policy in account.policies:
                     owner_policy.remove(key)

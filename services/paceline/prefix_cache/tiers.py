@@ -175,28 +175,28 @@ class TieredCache:
         It stops at a record that has been lost, or is now faster to recompute.
         """
         links, start = found.links, 0
-        try:
-            while start < len(links):
-                if records := self._from_memory(links[start:]):
+        while start < len(links):
+            if records := self._from_memory(links[start:]):
+                yield records
+                self.memory.use([link.key for link in links[start : start + len(records)]])
+                start += len(records)
+                continue
+            tier, end = self._best_store(found, start)
+            if tier is None:
+                return
+            if (parent := links[start].parent) is not None:  # or its new children could not be protected
+                self.memory.use([parent])
+            async with aclosing(self._from_store(tier, links[start:end], found)) as batches:
+                async for records in batches:
+                    for link, record in zip(links[start : start + len(records)], records, strict=True):
+                        if record is not None:
+                            self.memory.put(link, record, owner, is_reused=True)
                     start += len(records)
                     yield records
-                    continue
-                tier, end = self._best_store(found, start)
-                if tier is None:
-                    return
-                async with aclosing(self._from_store(tier, links[start:end], found)) as batches:
-                    async for records in batches:
-                        for link, record in zip(links[start : start + len(records)], records, strict=True):
-                            if record is not None:
-                                self.memory.put(link, record, owner)
-                        start += len(records)
-                        yield records
-                if start < end:
-                    del found.in_store[tier]
-                else:
-                    self._probes[tier].interval_s = FIRST_PROBE_S
-        finally:
-            self.memory.use([link.key for link in links[:start]])
+            if start < end:
+                del found.in_store[tier]
+            else:
+                self._probes[tier].interval_s = FIRST_PROBE_S
 
     def _from_memory(self, links: Sequence[Link]) -> list[Record | None]:
         records = _leading(links, (self.memory.get(link.key) for link in links))

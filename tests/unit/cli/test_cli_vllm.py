@@ -11,7 +11,8 @@ from paceline.cli.main import paceline
 from paceline.cli.operations.doctor import Severity, check_vllm
 from paceline.config.draft import DraftConfig
 from paceline.config.loading import load
-from paceline.config.verifier import VerifierConfig
+from paceline.config.router import RouterConfig
+from paceline.config.verifier import PINNED_BYTES_PER_S, VerifierConfig
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local.child import Child, ChildState, ProcessSpec, StartFailed
 from paceline.local.cluster import ClusterSpec, LocalCluster
@@ -68,7 +69,8 @@ async def test_verifiers_get_their_arguments_verbatim_and_gpus_of_their_own(inst
         visible = {
             name: psutil.Process(info.pid).environ()["CUDA_VISIBLE_DEVICES"] for name, info in cluster.processes.items()
         }
-        assert "start_timeout_s: 2100" in (cluster.log_dir / "router.yaml").read_text()
+        start_timeout_s = load(RouterConfig, str(cluster.log_dir / "router.yaml")).start_timeout_s
+    assert 2100 < start_timeout_s <= 2100 + psutil.virtual_memory().total / PINNED_BYTES_PER_S
     assert config.engine.name == "vllm"
     assert config.engine.vllm.args == ("--dtype=bfloat16", "--enforce-eager", *arguments)
     assert (visible["verifier-0"], visible["verifier-1"]) == ("4,5", "6,7")

@@ -234,7 +234,7 @@ async def test_a_cache_that_breaks_costs_neither_request_nor_step() -> None:
         def use(self, keys):
             raise RuntimeError("a bug")
 
-        def put(self, link, record, owner):
+        def put(self, link, record, owner, **options):
             raise RuntimeError("another bug")
 
     with node(TieredCache(Broken(1 << 20), {})) as broken, node(TieredCache(MemoryTier(1 << 20), {})) as whole:
@@ -315,6 +315,17 @@ async def test_a_write_policy_stores_a_prompt_after_so_many_uses(memory_bytes, w
     num_stored = len(shelf.records) * BLOCK
     with node(TieredCache(MemoryTier(1), {"shelf": shelf}), 2048, model=FakeOptions(row_ms=1e3)) as second:
         assert await second.first_round(opening("s3", prompt)) == (num_stored, tokens)
+
+
+async def test_new_conversations_displace_ended_ones_from_a_full_memory_tier() -> None:
+    prompts = [(number, *(8 * PROMPT)[:MIN_PROMPT_TOKENS]) for number in range(6)]
+    tiers = TieredCache(MemoryTier(4 * MIN_PROMPT_TOKENS // BLOCK * 4096), {})
+    with node(tiers, MIN_PROMPT_TOKENS + 2 * PAGE) as only:
+        hits = []
+        for turn, prompt in enumerate([*2 * prompts[:3], *2 * prompts[3:]]):
+            hits.append((await only.first_round(opening(f"s{turn}", prompt, max_tokens=1)))[0])
+            only.verifier.release(f"s{turn}", 1)
+    assert hits == 2 * [0, 0, 0, *3 * [MIN_PROMPT_TOKENS]]
 
 
 async def test_prompt_tokens_are_counted_by_where_they_came_from() -> None:

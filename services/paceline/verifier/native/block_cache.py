@@ -57,7 +57,7 @@ class NativePrefix(PageLoad):
     """Implements ``EnginePrefix``."""
 
     async def look_up(self, *, after_loads: bool = False) -> Residence:
-        return Residence(*self._count(self.chain.end))
+        return Residence(*self._count())
 
     async def checkpoints(self, limits: Sequence[int]) -> Sequence[int]:
         """The last one may be temporary, and lie after the place where the next prompt will differ."""

@@ -72,9 +72,10 @@ class PageLoad(ABC):
     def _write_block(self, block: Block, records: Sequence[Record | None]) -> None:
         """Runs in the engine's thread."""
 
-    def _count(self, limit: int) -> tuple[int, int]:
+    def _count(self) -> tuple[int, int]:
         """Return the tokens that are resident, and resumable."""
-        hashes = self.chain.hashes(0, limit)
+        self.chain.update()
+        hashes = self.chain.hashes(0, self.chain.end)
         num_resident = self._blocks.count_resident(hashes) * self._blocks.tokens
         if self._blocks.checkpoints is None:
             return num_resident, num_resident

@@ -30,7 +30,7 @@ class WholeBlockPrefix(PageLoad):
 
     async def look_up(self, *, after_loads: bool = False) -> Residence:
         """Resident pages beyond the last checkpoint are read again, for their windows."""
-        _, num_resumable = self._count(self.chain.end)
+        _, num_resumable = self._count()
         return Residence(self.chain.align(num_resumable), self.chain.align(num_resumable))
 
     def begin_load(self, blocks: Sequence[Block]) -> None:

@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import ExitStack, aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -22,7 +22,7 @@ from paceline.verifier.tiers.pricing import Pricing
 from paceline.verifier.tiers.room import Room
 
 WRITE_BYTES = 64 << 20  # gathered from the stores for one copy
-READ_AHEAD_SHARE = 0.5  # of the memory tier, for the prefixes of all waiting sessions
+READ_AHEAD_SHARE = 0.5  # of the memory tier, for the prefixes of the sessions that have waited longest
 FIRST_CANDIDATES = 64  # positions at which a checkpoint is looked for; each further lookup tries twice as many
 
 
@@ -53,14 +53,16 @@ class Loader:
         self._loading: dict[bytes, asyncio.Event] = {}  # by the hash of the first missing blocks; set at the end
         self._reading_ahead = asyncio.Lock()  # so that the prefixes are complete in the order of their arrival
         self._read_ahead_bytes = 0
+        self._has_read_ahead_room = asyncio.Event()
 
     async def load(self, prefix: EnginePrefix, outcome: LoadOutcome) -> None:
         """``outcome`` is valid even after an error."""
         chain = prefix.chain
-        chain.update()
-        if not chain.end:
+        if not chain.cacheable_end:
             return
-        residence = await prefix.look_up()
+        lookup = asyncio.create_task(prefix.look_up(), eager_start=True)  # another process hashes meanwhile
+        chain.update()
+        residence = await lookup
         if self._room is not None and not self._room.try_admit(prefix, residence):
             started_s = time.monotonic()
             reading = asyncio.create_task(self._read_ahead(chain, residence))
@@ -89,22 +91,27 @@ class Loader:
                 del self._loading[first_hash]
 
     async def _read_ahead(self, chain: Chain, residence: Residence) -> None:
-        """Bring a waiting session's blocks from the stores into memory. It runs until cancelled."""
+        """Bring a waiting session's blocks into memory, or keep them there. It runs until cancelled."""
         if not self._tiers.tiers or residence.num_resumable == chain.end:
             return
-        num_bytes = 0
-        try:
+        # From the start, because the memory tier keeps no block without those before it.
+        max_bytes = int(READ_AHEAD_SHARE * self._tiers.memory.budget)
+        blocks = next(batches(chain.full_blocks(0, chain.end), max_bytes), ())
+        if not 0 < (num_bytes := sum(block.num_bytes for block in blocks)) <= max_bytes:
+            return
+        with ExitStack() as reservation:
             async with self._reading_ahead:
-                spare_bytes = int(READ_AHEAD_SHARE * self._tiers.memory.budget) - self._read_ahead_bytes
-                # From the start, because the memory tier keeps no block without those before it.
-                blocks = next(batches(chain.full_blocks(0, chain.end), spare_bytes), ())
-                if 0 < (wanted_bytes := sum(block.num_bytes for block in blocks)) <= spare_bytes:
-                    num_bytes = wanted_bytes
-                    self._read_ahead_bytes += num_bytes
-                    await self._read_into_memory(blocks, chain.tenant)
+                while self._read_ahead_bytes + num_bytes > max_bytes:
+                    self._has_read_ahead_room.clear()
+                    await self._has_read_ahead_room.wait()
+                self._read_ahead_bytes += num_bytes
+                reservation.callback(self._end_read_ahead, num_bytes)
+                await self._read_into_memory(blocks, chain.tenant)
             await asyncio.Event().wait()
-        finally:
-            self._read_ahead_bytes -= num_bytes
+
+    def _end_read_ahead(self, num_bytes: int) -> None:
+        self._read_ahead_bytes -= num_bytes
+        self._has_read_ahead_room.set()
 
     async def _read_into_memory(self, blocks: Sequence[KeyedBlock], tenant: str) -> None:
         found = await self._tiers.find(links_of(blocks), FREE)

@@ -30,6 +30,7 @@ class CachedSession:
     has_failed: bool = False  # its KV cache may be the cause
     # These are decided at the first save.
     num_seen: int | None = None  # tokens that an earlier request had too
+    expects_reuse: bool = False
     stores_all: bool = False
 
 
@@ -110,15 +111,17 @@ class Saver:
     def _record_use(self, session: CachedSession) -> None:
         chain, policy = session.prefix.chain, self._tiers.write_policy
         self._tiers.memory.use([link.key for link in links_of(chain.full_blocks(0, session.loaded.end))])
-        session.num_seen = 0
-        if self._writers and policy is WritePolicy.SELECTIVE:
-            session.num_seen = chain.align(max(session.loaded.end, self._reuse.record_use(chain)))
-            session.stores_all = self._reuse.record_new(chain, session.num_seen)
-        session.stores_all |= policy is WritePolicy.THROUGH
+        num_seen = chain.align(max(session.loaded.end, self._reuse.record_use(chain)))
+        session.expects_reuse = self._reuse.record_new(chain, num_seen)
+        is_selective = policy is WritePolicy.SELECTIVE
+        session.num_seen = num_seen if is_selective else 0
+        session.stores_all = policy is WritePolicy.THROUGH or (is_selective and session.expects_reuse)
 
     async def _save_checkpoints(self, session: CachedSession) -> None:
         """A hybrid model also has a checkpoint where the prompt left an earlier text, such as a system prompt."""
         chain = session.prefix.chain
+        if self._engine.reports_checkpoints and not self._writers:
+            return
         with losing_only_hits():
             limits = [session.num_seen or 0]
             if session.stores_all or not self._engine.reports_checkpoints:
@@ -137,7 +140,7 @@ class Saver:
         missing = [block for block in blocks if block.last_key not in memory]
         reserved = []
         for block in missing:
-            if (records := self._reserve(block, session.prefix.chain.tenant)) is None:
+            if (records := self._reserve(block, session)) is None:
                 break
             reserved.append(BlockRecords(block.block, records))
         enqueue = partial(self._enqueue, session, to_store, were_kept=len(reserved) == len(missing))
@@ -157,14 +160,19 @@ class Saver:
         copy.add_done_callback(on_copied)
         self._track(copy)
 
-    def _reserve(self, block: KeyedBlock, tenant: str) -> list[Record | None] | None:
-        """Add a block's empty records to the memory tier, or return None if that does not take them."""
-        memory = self._tiers.memory
+    def _reserve(self, block: KeyedBlock, session: CachedSession) -> list[Record | None] | None:
+        """Add a block's empty records to the memory tier, or return None if that does not take them.
+
+        Blocks that are likely to be reused rank as if they had been. Otherwise conversations that have ended would
+        keep their memory, and new ones would be evicted before their second turn.
+        """
+        memory, tenant = self._tiers.memory, session.prefix.chain.tenant
         memory.delete(link.key for link in block.links)  # what eviction has left of it
         records: list[Record | None] = []
         for link in block.links:
             record = memory.allocate(link)
-            records.append(record if record is not None and memory.put(link, record, tenant) else None)
+            is_kept = record is not None and memory.put(link, record, tenant, is_reused=session.expects_reuse)
+            records.append(record if is_kept else None)
             if records[-1] is None and not link.is_optional:
                 memory.discard(filter(None, records))
                 return None

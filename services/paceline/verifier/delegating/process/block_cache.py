@@ -82,7 +82,7 @@ class RemotePrefix:
         self._num_received = 0  # tokens
 
     async def look_up(self, *, after_loads: bool = False) -> Residence:
-        call = Call("look_up_later" if after_loads else "look_up", [self.chain.end])
+        call = Call("look_up_later" if after_loads else "look_up", [self.chain.cacheable_end])
         return await self._call(call, lambda answer: Residence(*answer.numbers))
 
     async def checkpoints(self, limits: Sequence[int]) -> Sequence[int]:
