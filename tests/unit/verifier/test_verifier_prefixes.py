@@ -13,15 +13,19 @@ from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
 from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.record import Record
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.runtime.rpc.trust import OPEN
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.text.codec import TextCodec
 from paceline.types.messages import SessionOpen, Verdict
+from paceline.verifier.ledger import SessionLedger
 from paceline.verifier.native.executor import NativeExecutor
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.tiers.chain import Chain
 from paceline.verifier.tiers.connector import KvConnector
+from paceline.verifier.tiers.engine_cache import BlockRecords
 from paceline.verifier.tiers.reuse import MIN_PROMPT_TOKENS
 from paceline.verifier.verifier import StepOutput
 
@@ -326,6 +330,21 @@ async def test_new_conversations_displace_ended_ones_from_a_full_memory_tier() -
             hits.append((await only.first_round(opening(f"s{turn}", prompt, max_tokens=1)))[0])
             only.verifier.release(f"s{turn}", 1)
     assert hits == 2 * [0, 0, 0, *3 * [MIN_PROMPT_TOKENS]]
+
+
+async def test_a_second_load_of_a_prefix_publishes_only_what_it_has_written(tiers: TieredCache) -> None:
+    with node(tiers) as only:
+        cache = only.connector._engine
+        prefix = cache.new_prefix(Chain(cache.layout, SessionLedger(opening(tokens=PROMPT))))
+        await prefix.look_up()
+        blocks = prefix.chain.full_blocks(0, 2 * BLOCK)
+        for written in (blocks, []):
+            assert only.engine.reserve("all", only.engine.info.kv_tokens)
+            only.engine.free("all", keep=False)
+            prefix.begin_load([keyed.block for keyed in blocks])
+            prefix.write([BlockRecords(one.block, [Record(one.last_key, one.num_bytes)]) for one in written])
+            assert await prefix.finish_load() == len(written)
+            assert (await prefix.look_up()).num_resident == len(written) * BLOCK
 
 
 async def test_prompt_tokens_are_counted_by_where_they_came_from() -> None:

@@ -83,6 +83,7 @@ class PageLoad(ABC):
 
     def _begin(self, start: int, end: int) -> None:
         """Allocate the pages from ``start`` to ``end``. The engine must still have those before."""
+        self._num_queued = self._num_written = self._written_end = 0
         hashes = self.chain.hashes(0, end)
         self._pending = self._blocks.begin_load(hashes, start // self._blocks.tokens)
         if self._pending is not None or self._blocks.count_resident(hashes) * self._blocks.tokens == end:
