@@ -78,6 +78,7 @@ INTERNALS = {
     "v1.worker.gpu.spec_decode.speculator_config:SpeculatorConfig": """
         apply_options configure parallel_drafting speculator_class supported_options uses_aux_hidden_states""",
     # Cache tiers.
+    "distributed.device_communicators.cuda_wrapper:CudaRTLibrary": "cudaGetLastError cudaHostRegister",
     "v1.core.kv_cache_manager:KVCacheManager": "block_pool coordinator evict_blocks get_blocks",
     "v1.core.kv_cache_coordinator:KVCacheCoordinator": "find_longest_cache_hit single_type_managers",
     "v1.core.single_type_kv_cache_manager:SlidingWindowManager": """

@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from vllm.distributed.device_communicators.cuda_wrapper import CudaRTLibrary
 from vllm.utils.torch_utils import async_tensor_h2d
 from vllm.v1.kv_cache_interface import group_kernel_blocks
-from vllm.v1.kv_offload.cpu.host_register import host_register
 
 from paceline.prefix_cache.arena import REGION_BYTES
 
@@ -83,7 +83,7 @@ class PageCopier:
         self._pipe = os.open(pipe_path, os.O_WRONLY)
         buffer_bytes = max(BUFFER_BYTES, max_block_bytes)
         self._buffer = torch.empty(buffer_bytes, dtype=torch.uint8, device=self._device)
-        return all(host_register(region.data_ptr(), len(region)) for region in torch.split(self._arena, REGION_BYTES))
+        return self._device.type == "cuda" and _pin(self._arena)
 
     def start(self, transfers: Sequence[Transfer]) -> None:
         """It never raises, which would desynchronise the ranks."""
@@ -162,6 +162,21 @@ class PageCopier:
         event = self._backend.Event()
         event.record()
         return event
+
+
+def _pin(arena: Tensor) -> bool:
+    """Register memory with the driver, as vLLM's own offloading does. The process's end releases it."""
+    try:
+        runtime = CudaRTLibrary()
+    except AssertionError, AttributeError, OSError:
+        log.exception("cannot load the CUDA runtime to pin host memory")
+        return False
+    for region in torch.split(arena, REGION_BYTES):
+        if code := runtime.cudaHostRegister(region.data_ptr(), len(region)):
+            runtime.cudaGetLastError()  # or the next kernel launch would report it
+            log.warning("cudaHostRegister failed with error %d", code)
+            return False
+    return True
 
 
 def _as_words(*tensors: Tensor) -> Sequence[Tensor]:
