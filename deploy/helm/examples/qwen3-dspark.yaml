@@ -8,7 +8,6 @@ pool:
 verifiers:
   main:
     device: nvidia.com/mig-3g.40gb
-    resources: {requests: {cpu: "4", memory: 56Gi}, limits: {memory: 56Gi}}  # mostly for cached prefixes
     scaling: {owner: hpa, min: 2, max: 6}
     config:
       engine: {name: vllm, vllm: {args: [--max-model-len=32768, --gpu-memory-utilization=0.9]}}
