@@ -59,6 +59,9 @@ vllm_agents:
   "transcripts, 1 at a time, a head at 80 %, *": 1.03
   "transcripts, 16 at a time, a head at 80 %, *": 1.01
 
+vllm_cache:
+  "loss, kill, *": 0.25
+
 # Conditions that are enforced at another value than the printed one.
 
 agent_loop:
