@@ -95,7 +95,7 @@ class ReadSpeed:
         self._lookup_s.add(seconds, seconds)
 
     def start_read(self, now: float) -> float:
-        """Return a mark for ``end_read``."""
+        """Count a read as in flight. Pass the result to ``end_read``, which derives the read's share of the time."""
         self._advance(now)
         self.num_in_flight += 1
         return self._shared_s

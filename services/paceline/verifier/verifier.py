@@ -51,7 +51,7 @@ from paceline.verifier.sessions import (
 
 class SessionEnd(Protocol):
     def __call__(self, session: VerifierSession, *, failed: bool) -> None:
-        """Learn that a session's output has finished, and again that it was dropped or replaced."""
+        """Called when a session's output finishes, and when it is dropped or replaced, so up to twice."""
 
 
 def _ignore_end(session: VerifierSession, *, failed: bool) -> None:

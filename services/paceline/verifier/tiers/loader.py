@@ -91,7 +91,7 @@ class Loader:
                 del self._loading[first_hash]
 
     async def _read_ahead(self, chain: Chain, residence: Residence) -> None:
-        """Bring a waiting session's blocks into memory, or keep them there. It runs until cancelled."""
+        """Prefetch a waiting session's blocks into host memory, and hold its share of that budget until cancelled."""
         if not self._tiers.tiers or residence.num_resumable == chain.end:
             return
         # From the start, because the memory tier keeps no block without those before it.

@@ -135,7 +135,7 @@ class Saver:
     def _keep_and_store(
         self, session: CachedSession, blocks: Sequence[KeyedBlock], to_store: Sequence[KeyedBlock]
     ) -> None:
-        """Copy blocks to the memory tier, and then offer some of them to the stores."""
+        """Copy ``blocks`` to the memory tier, and then queue those of ``to_store`` that the write policy selects."""
         memory = self._tiers.memory
         missing = [block for block in blocks if block.last_key not in memory]
         reserved = []
