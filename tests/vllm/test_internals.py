@@ -33,9 +33,9 @@ INTERNALS = {
         block_size get_kv_cache_usage kv_cache_config kv_cache_manager max_num_scheduled_tokens
         running schedule update_from_output""",
     "v1.request:Request": """
-        all_token_ids append_output_token_ids block_hashes drop_stale_output is_finished is_prefill_chunk
-        next_decode_eligible_step num_computed_tokens num_in_flight_tokens num_output_placeholders
-        num_stale_output_tokens num_tokens prefill_stats spec_token_ids status""",
+        all_token_ids append_output_token_ids block_hashes cache_salt drop_stale_output is_finished is_prefill_chunk
+        mm_features next_decode_eligible_step num_computed_tokens num_in_flight_tokens num_output_placeholders
+        num_output_tokens num_stale_output_tokens num_tokens prefill_stats prompt_token_ids spec_token_ids status""",
     "v1.core.sched.output:SchedulerOutput": """
         make_empty num_scheduled_tokens num_spec_tokens_to_schedule preempted_req_ids
         kv_cache_block_copies scheduled_cached_reqs scheduled_new_reqs scheduled_spec_decode_tokens

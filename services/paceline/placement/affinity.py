@@ -7,11 +7,12 @@ that any other verifier would also have needed.
 
 import hashlib
 from collections import OrderedDict
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import takewhile
 
 from paceline.types.images import pack_for_hash
+from paceline.types.prefix_memo import PrefixMemo
 from paceline.types.table_sizes import AFFINITY_PREFIXES
 
 HASH_BLOCK_TOKENS = 64
@@ -19,17 +20,21 @@ MAX_VERIFIERS_PER_PREFIX = 4
 DENSE_BLOCKS = 32
 SPARSE_STRIDE = 8
 NO_CACHED_TOKENS: Mapping[str, int] = {}
+_PREFIX_HASHES: PrefixMemo[bytes] = PrefixMemo()
 
 
 @lru_cache(maxsize=8)  # the choices of a request share their prompt
 def prefix_hashes(cache_scope: str, prompt: tuple[int, ...]) -> tuple[bytes, ...]:
     """Return a hash for each whole-block prefix of the prompt, shortest first, salted with the cache scope."""
-    key, hashes = cache_scope.encode(), []
-    for start in range(0, len(prompt) - HASH_BLOCK_TOKENS + 1, HASH_BLOCK_TOKENS):
-        block = pack_for_hash(prompt[start : start + HASH_BLOCK_TOKENS])
-        key = hashlib.blake2b(block, key=hashlib.blake2b(key, digest_size=32).digest(), digest_size=16).digest()
-        hashes.append(key)
-    return tuple(hashes)
+
+    def hash_rest(known: Sequence[bytes]) -> Iterator[bytes]:
+        key = known[-1] if known else cache_scope.encode()
+        for start in range(len(known) * HASH_BLOCK_TOKENS, len(prompt) - HASH_BLOCK_TOKENS + 1, HASH_BLOCK_TOKENS):
+            block = pack_for_hash(prompt[start : start + HASH_BLOCK_TOKENS])
+            key = hashlib.blake2b(block, key=hashlib.blake2b(key, digest_size=32).digest(), digest_size=16).digest()
+            yield key
+
+    return tuple(_PREFIX_HASHES.derive(cache_scope.encode(), prompt, hash_rest, block_tokens=HASH_BLOCK_TOKENS))
 
 
 @lru_cache(maxsize=1024)  # prefixes with the same verifiers share one tuple, to save memory

@@ -10,7 +10,6 @@ import os
 import sys
 from array import array
 from collections.abc import Mapping, Sequence
-from itertools import chain
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -52,7 +51,7 @@ class Jobs:
         request_texts = RequestTexts(**{**texts, **restored, "options": PromptOptions(**texts["options"])})
         encoded = encode(self._codecs[codec_id], request_texts, context_length, self._cache)
         parts = (encoded.prompt, *encoded.words, encoded.prediction, encoded.rewritten_prompt, encoded.image_starts)
-        self.payload = array("I", chain(*parts)).tobytes()
+        self.payload = b"".join(array("I", part) for part in parts)
         return list(map(len, parts))
 
     def json_within_limit(self, max_values: int) -> bool:

@@ -15,8 +15,10 @@ from functools import lru_cache
 from itertools import takewhile
 
 from paceline.types.images import pack_for_hash
+from paceline.types.prefix_memo import PrefixMemo
 
 SCHEMA = 1  # increment when the meaning of a hash changes
+_PAGE_HASHES: PrefixMemo[bytes] = PrefixMemo()
 
 
 def make_salt(numerics_class: str, cache_scope: str, *, page: int) -> bytes:
@@ -39,7 +41,11 @@ def hash_pages(salt: bytes, tokens: Sequence[int], *, page: int) -> Iterator[byt
 @lru_cache(maxsize=8)
 def hash_prompt(salt: bytes, tokens: tuple[int, ...], page: int) -> tuple[bytes, ...]:
     """Return ``hash_pages``. Admission needs them for each choice of a request."""
-    return tuple(hash_pages(salt, tokens, page=page))
+
+    def hash_rest(known: Sequence[bytes]) -> Iterator[bytes]:
+        return hash_pages(known[-1] if known else salt, tokens[page * len(known) :], page=page)
+
+    return tuple(_PAGE_HASHES.derive(b"%d %b" % (page, salt), tokens, hash_rest, block_tokens=page))
 
 
 class PrefixIndex:

@@ -4,9 +4,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from paceline.engine.kv_cache.block_layout import Block, BlockLayout
-from paceline.engine.kv_cache.prefix import hash_page, hash_pages, make_salt
+from paceline.engine.kv_cache.prefix import hash_page, hash_pages, hash_prompt, make_salt
 from paceline.prefix_cache.blocks import make_key
 from paceline.prefix_cache.record import Link
+from paceline.types.prefix_memo import PrefixMemo
 from paceline.verifier.ledger import SessionLedger
 
 
@@ -15,6 +16,9 @@ class KeyedBlock(NamedTuple):
     links: tuple[Link, ...]  # by part
     last_key: bytes  # of its last required part, which depends on the others
     num_bytes: int
+
+
+_KEYED_BLOCKS: PrefixMemo[KeyedBlock] = PrefixMemo()
 
 
 def links_of(blocks: Iterable[KeyedBlock]) -> list[Link]:
@@ -43,6 +47,7 @@ class Chain:
         self.end = 0  # of the blocks that have keys
         self._hashes = [make_salt(layout.numerics_class, ledger.opening.cache_scope, page=layout.hash_tokens)]
         self._full: list[KeyedBlock] = []
+        self._blocks_per_alignment = len(layout.full_blocks(0, layout.alignment))
 
     @property
     def cacheable_end(self) -> int:
@@ -54,11 +59,22 @@ class Chain:
 
     def update(self) -> None:
         """Hash the blocks that have filled since the last call."""
+        layout, tokens = self.layout, self.ledger.cache_tokens
         start, self.end = self.end, self.cacheable_end
-        tokens = self.ledger.cache_tokens[start : self.end]
-        self._hashes += hash_pages(self._hashes[-1], tokens, page=self.layout.hash_tokens)
-        for block in self.layout.full_blocks(start, self.end):
-            self._full.append(self._keyed(block, self._full[-1].last_key if self._full else None))
+        if start or not self.end:
+            self._hashes += hash_pages(self._hashes[-1], tokens[start : self.end], page=layout.hash_tokens)
+            self._full += list(self._key_rest(self._full))
+            return
+        [salt] = self._hashes
+        self._hashes += hash_prompt(salt, tuple(tokens[: self.end]), layout.hash_tokens)
+        self._full = _KEYED_BLOCKS.derive(
+            repr((salt, layout)).encode(),
+            tokens[: self.end + layout.lookahead],
+            self._key_rest,
+            block_tokens=layout.alignment,
+            values_per_block=self._blocks_per_alignment,
+            lookahead=layout.lookahead,
+        )
 
     def hash_at(self, position: int) -> bytes:
         return self._hashes[position // self.layout.hash_tokens]
@@ -79,7 +95,14 @@ class Chain:
         return self._keyed(block, self._full[count - 1].last_key if count else None)
 
     def _count_full(self, position: int) -> int:
-        return position and len(self._full) * position // self.end
+        return self._blocks_per_alignment * position // self.layout.alignment
+
+    def _key_rest(self, known: Sequence[KeyedBlock]) -> Iterator[KeyedBlock]:
+        start, parent = (known[-1].block.end, known[-1].last_key) if known else (0, None)
+        for block in self.layout.full_blocks(start, self.end):
+            keyed = self._keyed(block, parent)
+            parent = keyed.last_key
+            yield keyed
 
     def _keyed(self, block: Block, parent: bytes | None) -> KeyedBlock:
         layout = self.layout
