@@ -28,14 +28,17 @@ class StartFailed(Exception):
 
 
 @asynccontextmanager
-async def vllm_serve(folder: Path, args: Sequence[str], log: Path) -> AsyncIterator[str]:
+async def vllm_serve(
+    folder: Path, args: Sequence[str], log: Path, *, rust_frontend: bool = False
+) -> AsyncIterator[str]:
     """Yield the server's URL. Raises StartFailed."""
     port = free_port()
     command = ["-m", "vllm.entrypoints.cli.main", "serve", str(folder), f"--served-model-name={MODEL_NAME}"]
     command += ["--host=127.0.0.1", f"--port={port}", "--generation-config=vllm", *args]
+    env = os.environ | ({"VLLM_USE_RUST_FRONTEND": "1"} if rust_frontend else {})
     with log.open("wb") as output:
         server = await asyncio.create_subprocess_exec(
-            sys.executable, *command, stdout=output, stderr=output, start_new_session=True
+            sys.executable, *command, stdout=output, stderr=output, env=env, start_new_session=True
         )
     try:
         url = f"http://127.0.0.1:{port}"

@@ -38,6 +38,9 @@ class _TimedTransfers(OffloadingWorker):  # type: ignore[misc]
     def wait(self, job_ids: set[int]) -> None:
         sleep_until(max(self._ends_s.get(job_id, 0.0) for job_id in job_ids))
 
+    def make_compute_wait(self, job_ids: set[int]) -> None:
+        _STEPS.submit(max(self._ends_s.get(job_id, 0.0) for job_id in job_ids), 0.0)
+
     def _submit(self, stream: StepQueue, job_id: int, device_ptrs: Any) -> bool:
         compute_for(COPY_LAUNCH_S)
         launched_s = _STEPS.submit(time.monotonic(), 0.0)  # both of its streams wait for the steps before them

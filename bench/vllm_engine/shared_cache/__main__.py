@@ -1,11 +1,12 @@
 """The shared cache on simulated H100s with a head. The servers are those of `vllm_pace`, and Redis is real.
 
 first-token: the time to a first token from each tier, beside computing, a plain loop of reads, and LMCache.
-fleet: agents' turns per second on two GPUs, and what is computed again after one goes, beside two `vllm serve`.
+fleet: agents' turns per second on two GPUs, beside two `vllm serve`.
+losses: what such a fleet computes again after one GPU goes.
 decoding: the throughput of 64 streams while blocks are copied, beside a cluster without tiers.
 
 Each part's module has its method and its bars. See `timed_executor` and `timed_offloading` for the cost of a copy.
-A full run needs about 18 GB of memory.
+A full run needs about 21 GB of memory.
 """
 
 import asyncio
@@ -16,9 +17,9 @@ from pathlib import Path
 from bench.lib import stats, transcripts
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
-from bench.vllm_engine.shared_cache import decoding, first_token, fleet
+from bench.vllm_engine.shared_cache import decoding, first_token, fleet, losses
 
-PARTS = {"first-token": first_token.measure, "fleet": fleet.measure, "decoding": decoding.measure}
+PARTS = {"first-token": first_token, "fleet": fleet, "losses": losses, "decoding": decoding}
 
 
 def main() -> int:
@@ -29,8 +30,6 @@ def main() -> int:
     add(
         "--tiers", nargs="+", choices=first_token.TIERS, default=first_token.TIERS, help="of first-token (default: all)"
     )
-    add("--rivals", nargs="*", choices=fleet.RIVALS, default=fleet.RIVALS, help="of fleet (default: both)")
-    add("--losses", nargs="*", choices=fleet.LOSSES, default=fleet.LOSSES, help="of fleet (default: both)")
     for flag, default, meaning in (
         ("--kv-kib", SampleSize(144, quick=16), "per token in first-token; an even number"),
         ("--rounds", SampleSize(5, quick=3), "of first-token's four prompts"),
@@ -51,7 +50,7 @@ def main() -> int:
             options.error(f"expected at least 3 rounds, {stats.MIN_REPEATS} pairs, 1 repeat and an overflow of 1")
         arguments.logs = Path(tempfile.mkdtemp(prefix="paceline-vllm-cache-"))
         print(f"logs are in {arguments.logs}", file=sys.stderr)
-        met = [asyncio.run(PARTS[part](arguments, Path(folder) / part)) for part in arguments.parts]
+        met = [asyncio.run(PARTS[part].measure(arguments, Path(folder) / part)) for part in arguments.parts]
     return 0 if all(met) or not arguments.check else 1
 
 

@@ -7,12 +7,15 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from pathlib import Path
 
 from paceline.local.cluster import ClusterSpec, LocalCluster
+from paceline.redis_client.local_server import LocalRedisServer
+from redis.asyncio import Redis
 
 from bench.vllm_engine import pace, servers
 from bench.vllm_engine.timed_device import Panel, StepTimes
 
 CONTEXT = 8192
 NUM_STREAMS = 64
+FILLER = bytes(1 << 20)  # about a block
 NO_TIERS = "verifier.cache.memory_bytes=0"
 
 
@@ -21,8 +24,13 @@ def kv_shape(kv_kib: int) -> dict[str, int]:
     return {"num_attention_heads": kv_kib // 2, "head_dim": 128, "hidden_size": 2 * kv_kib}
 
 
-def own_redis(max_bytes: int) -> tuple[str, ...]:
-    return "cache.redis=own", f"cache.redis_bytes={max_bytes}"
+@asynccontextmanager
+async def full_redis(max_bytes: int) -> AsyncIterator[str]:
+    """Yield the setting for a Redis that already evicts. On a virtual machine, new memory costs more than a write."""
+    async with await LocalRedisServer.start(max_bytes=max_bytes) as server, Redis.from_url(server.url) as redis:
+        for index in range(max_bytes // len(FILLER)):
+            await redis.set(f"filler {index}", FILLER)
+        yield f"cache.redis={server.url}"
 
 
 def cluster_of(

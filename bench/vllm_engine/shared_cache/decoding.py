@@ -1,6 +1,7 @@
 """64 streams decode while, every second, one prompt is stored in Redis and another is loaded.
 
 A cluster without tiers gets the same requests. Every step takes 8 ms, so its prefills cost it no time on the device.
+Loading would therefore never pay, and is forced: verifiers price a prefill by their start-up's steps, which are slow.
 """
 
 import asyncio
@@ -12,12 +13,13 @@ from pathlib import Path
 from bench.lib import stats
 from bench.vllm_engine import pace, servers
 from bench.vllm_engine.pace import Server
-from bench.vllm_engine.shared_cache.clusters import NO_TIERS, NUM_STREAMS, Clusters, own_redis, together
+from bench.vllm_engine.shared_cache.clusters import NO_TIERS, NUM_STREAMS, Clusters, full_redis, together
 from bench.vllm_engine.timed_device import TOKENS, StepTimes
 
 KV_KIB = 8
 STREAM_KV_TOKENS = 65536  # room for the streams and a few other prompts
 MOVED_TOKENS = 4096  # stored every second, and as many loaded
+REDIS_BYTES = 2 * 10**9
 MIN_SHARE = 0.95
 
 Prompt = list[int]
@@ -61,12 +63,16 @@ class Traffic:
 
 async def measure(arguments: Namespace, folder: Path) -> bool:
     clusters = Clusters(arguments, folder, KV_KIB, STREAM_KV_TOKENS)
-    async with together(
-        clusters.start("tiers", (*own_redis(12 * 10**9), clusters.small_memory), StepTimes.FIXED),
-        clusters.start("no-tiers", [NO_TIERS], StepTimes.FIXED),
-    ) as (with_tiers, without):
+    async with (
+        full_redis(REDIS_BYTES) as redis,
+        together(
+            clusters.start("tiers", [redis, clusters.small_memory], StepTimes.SLOW),
+            clusters.start("no-tiers", [NO_TIERS], StepTimes.SLOW),
+        ) as (with_tiers, without),
+    ):
         sides = {"with tiers": Traffic(with_tiers), "without tiers": Traffic(without)}
         for side in sides.values():
+            side.server.panel.step_times = StepTimes.FIXED
             for _ in range(STREAM_KV_TOKENS // MOVED_TOKENS + 2):
                 await side.store()
                 await asyncio.sleep(0.2)
