@@ -3,11 +3,18 @@
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from vllm.v1.engine.core import EngineCore
 from vllm.v1.request import Request
 
 from paceline.types.prefix_memo import PrefixMemo
 
 Hasher = Callable[[Request], list[bytes]]  # returns the block hashes that a request lacks
+
+
+def remember_block_hashes(core: EngineCore) -> None:
+    if (hasher := core.request_block_hasher) is not None:
+        pool = core.scheduler.kv_cache_manager.block_pool
+        core.request_block_hasher = RememberingHasher(hasher, pool.hash_block_size, pool.num_hash_lookahead_tokens)
 
 
 class RememberingHasher:

@@ -39,8 +39,8 @@ from paceline.speculation.step_shape import StepPrices
 from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments, head
+from paceline.vllm_adapter.block_hashes import remember_block_hashes
 from paceline.vllm_adapter.block_heads import restore_batch_size
-from paceline.vllm_adapter.block_hashes import RememberingHasher
 from paceline.vllm_adapter.engine import VllmEngine
 from paceline.vllm_adapter.images import enable_images
 from paceline.vllm_adapter.kv_blocks import VllmBlockCache
@@ -133,11 +133,7 @@ def start(
     except (ValueError, NotImplementedError) as error:
         problem = f"vLLM refused {model.model_id} or its arguments"
         raise InvalidRequest("engine", problem=problem, hint=str(error)) from error
-    if core.request_block_hasher is not None:
-        pool = core.scheduler.kv_cache_manager.block_pool
-        core.request_block_hasher = RememberingHasher(
-            core.request_block_hasher, pool.hash_block_size, pool.num_hash_lookahead_tokens
-        )
+    remember_block_hashes(core)
     captured = core.model_executor.collective_rpc("graph_widths")[0]
     schedule = vllm_config.speculative_config.num_speculative_tokens_per_batch_size
     head_depth = args.speculative_config["num_speculative_tokens"] if head_info else 0
