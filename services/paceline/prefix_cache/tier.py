@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import compress
+from operator import not_
 
 from paceline.prefix_cache.blocks import KEY_BYTES, CorruptRecordError
 from paceline.prefix_cache.memory import MemoryTier
@@ -19,7 +20,8 @@ from paceline.types.workers import CacheTier
 
 log = logging.getLogger(__name__)
 
-RETRY_S = 10.0  # after a refused write
+RETRY_DELAYS_S = (0.25, 1.0)  # of a write that a working store refuses, as when it has stalled for a moment
+PAUSE_S = 10.0  # after a write has been refused for good; the blocks that fall due meanwhile are skipped
 CHECKED_KEYS = 32  # of a reused prefix that a store should have; if one is missing, all are checked
 MAX_QUEUED_BYTES = 256 << 20  # of evicted records, which take up the arena until they are written
 MEMORY_POLL_S = 0.005  # while transfers hold the whole arena
@@ -59,6 +61,7 @@ class Tier:
         self._read_ended = asyncio.Event()
         self._refused_at = -math.inf
         self._was_down = False  # at the last refused write
+        self._took_last_write = False
         self._num_checks = 0
         self._written: OrderedDict[bytes, None] = OrderedDict()
         self._max_tracked_keys = max_tracked_keys
@@ -121,7 +124,7 @@ class Tier:
 
     def wants(self, key: bytes) -> bool:
         """Return whether a record is worth preparing: it was not written recently, and no write just failed."""
-        return key not in self._written and self._clock() >= self._refused_at + RETRY_S
+        return key not in self._written and self._clock() >= self._refused_at + PAUSE_S
 
     async def write(self, records: Iterable[Record]) -> None:
         """Write those filled records that it wants, after the writes and deletions that came before."""
@@ -132,12 +135,14 @@ class Tier:
             if not (wanted := [record for record in records if self.wants(record.key)]):
                 return
             await asyncio.to_thread(_seal, wanted)
-            stored = list(compress(wanted, await self._guarded(self._store.put(wanted), [])))
-            for record in stored:
-                self._mark_written(record.key)
-            self.counts.written += len(stored)
-            if len(stored) < len(wanted):
-                self.counts.refused += len(wanted) - len(stored)
+            refused = await self._put(wanted)
+            for delay_s in RETRY_DELAYS_S if self._took_last_write else ():
+                if refused:
+                    await asyncio.sleep(delay_s)
+                    refused = await self._put(refused)
+            self._took_last_write = not refused
+            if refused:
+                self.counts.refused += len(refused)
                 self._refused_at = self._clock()
                 self._was_down = bool(self.state().trouble)
 
@@ -169,6 +174,14 @@ class Tier:
             finally:
                 self._queued_bytes -= num_bytes
         await self.write(())  # for deletions, and for a write that another caller has begun
+
+    async def _put(self, records: Sequence[Record]) -> list[Record]:
+        """Return those that the store refused."""
+        is_stored = await self._guarded(self._store.put(records), [False] * len(records))
+        for record in compress(records, is_stored):
+            self._mark_written(record.key)
+            self.counts.written += 1
+        return list(compress(records, map(not_, is_stored)))
 
     async def _allocate_in_turn(self, links: Sequence[Link], limit_s: float) -> list[Record] | None:
         """Wait until another read may start, and memory is free. Return None if a read times out meanwhile.

@@ -31,6 +31,7 @@ MAX_READ_LIMIT_S = 10.0
 FIRST_PROBE_S = 0.02  # after a store is first declined; one slow sample is usually noise
 MAX_PROBE_INTERVAL_S = 10.0
 PROBE_BYTES = 128 << 20  # enough to try a greater depth
+PROBE_DELAY_S = 0.02  # lets the request that was declined reach the engine first
 PROBE_S = 0.5  # a probe starts no read after this long
 
 
@@ -277,6 +278,7 @@ class TieredCache:
 
     async def _probe(self, tier: Tier, links: Sequence[Link]) -> None:
         """Read the start of a prefix that was declined, only to measure the store again."""
+        await asyncio.sleep(PROBE_DELAY_S)
         probe = self._probes[tier]
         links = _batch(links, 0, PROBE_BYTES)
         keys = await tier.find([link.key for link in links])

@@ -128,12 +128,10 @@ def start(
             _require_fits(projector, model_config.get_total_num_hidden_layers(), model_config.get_hidden_size())
         if current_platform.is_cpu():  # which turns it off as unnecessary; tests must run what a GPU does
             vllm_config.scheduler_config.async_scheduling = args.async_scheduling is not False
-        executor = Executor.get_class(vllm_config)
-        core = EngineCore(vllm_config, executor, collect_stats=False, executor_fail_callback=rank_died.set)
+        core = _start_core(vllm_config, rank_died)
     except (ValueError, NotImplementedError) as error:
         problem = f"vLLM refused {model.model_id} or its arguments"
         raise InvalidRequest("engine", problem=problem, hint=str(error)) from error
-    remember_block_hashes(core)
     captured = core.model_executor.collective_rpc("graph_widths")[0]
     schedule = vllm_config.speculative_config.num_speculative_tokens_per_batch_size
     head_depth = args.speculative_config["num_speculative_tokens"] if head_info else 0
@@ -171,6 +169,13 @@ def start(
             progress=report,
         )
     return engine
+
+
+def _start_core(vllm_config: VllmConfig, rank_died: threading.Event) -> EngineCore:
+    executor = Executor.get_class(vllm_config)
+    core = EngineCore(vllm_config, executor, collect_stats=False, executor_fail_callback=rank_died.set)
+    remember_block_hashes(core)
+    return core
 
 
 def _engine_config(args: EngineArgs, settings: VllmSettings) -> VllmConfig:

@@ -11,7 +11,7 @@ from paceline.prefix_cache.arena import Arena
 from paceline.prefix_cache.blocks import make_key, make_layout_digest
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.record import Link, Record, footprint
-from paceline.prefix_cache.tier import CHECKED_KEYS, Tier
+from paceline.prefix_cache.tier import CHECKED_KEYS, PAUSE_S, Tier
 from paceline.prefix_cache.tiers import FREE, MAX_PROBE_INTERVAL_S, PrefixMatch, Price, TieredCache, WritePolicy
 from paceline.types.workers import CacheTier
 
@@ -119,6 +119,29 @@ async def test_the_longest_match_is_read_and_promoted_to_memory() -> None:
         many.records.clear()
         assert await read(cache) == PAYLOADS[:5]
         assert list(cache.memory.keys()) == KEYS[:5]
+
+
+async def test_a_write_is_repeated_after_a_stall_but_not_throughout_an_outage() -> None:
+    class Stalling(DictStore):
+        num_refusals = 0
+
+        async def put(self, records: Sequence[Record]) -> list[bool]:
+            self.num_refusals -= 1
+            return [False] * len(records) if self.num_refusals >= 0 else await super().put(records)
+
+    clock, store = Clock(), Stalling()
+    [tier] = TieredCache(MemoryTier(1), {"store": store}, clock=clock).tiers
+    await tier.write(RECORDS[:1])
+    store.num_refusals = 1
+    await tier.write(RECORDS[1:3])
+    await tier.write(RECORDS[3:4])
+    assert (list(store.records), tier.counts.written, tier.counts.refused) == (KEYS[:4], 4, 0)
+    store.num_refusals = 100
+    for expected_attempts in (3, 4):
+        await tier.write(RECORDS[4:])
+        assert 100 - store.num_refusals == expected_attempts
+        assert not tier.wants(KEYS[4])
+        clock.now += PAUSE_S
 
 
 async def test_a_store_remembers_only_its_latest_writes() -> None:
