@@ -50,6 +50,7 @@ class SlowStore:
 
     def __init__(self, store: Store) -> None:
         self._store = store
+        self._link = asyncio.Lock()  # or more reads in flight would make it fast
         self.delay_per_byte_s = 0.0
 
     async def contains(self, keys: Sequence[bytes]) -> list[bool]:
@@ -57,7 +58,9 @@ class SlowStore:
 
     async def fetch(self, records: Sequence[Record]) -> list[bool]:
         is_found = await self._store.fetch(records)
-        await asyncio.sleep(self.delay_per_byte_s * sum(len(record.data) for record in compress(records, is_found)))
+        num_bytes = sum(len(record.data) for record in compress(records, is_found))
+        async with self._link:
+            await asyncio.sleep(self.delay_per_byte_s * num_bytes)
         return is_found
 
     async def put(self, records: Sequence[Record]) -> list[bool]:
