@@ -119,8 +119,8 @@ class HashedText:
                 break
         return tokens
 
-    def verify_head(self, num_drafts: int) -> list[int]:
-        """Like ``verify``, for drafts of which each is right with a probability of HEAD_ACCEPTANCE."""
+    def verify_head(self, num_drafts: int, num_lookups: int = 0) -> list[int]:
+        """Like ``verify``, for drafts of which each is right with a probability of HEAD_ACCEPTANCE. No lookup is."""
         tokens = self.verify()
         while len(tokens) <= num_drafts and self._hash % 101 < 101 * HEAD_ACCEPTANCE:
             tokens += self.verify()

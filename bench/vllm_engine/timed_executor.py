@@ -12,6 +12,8 @@ from unittest import mock
 
 import numpy as np
 import torch
+from paceline.types.draft_tree import TOKEN_BYTES
+from paceline.vllm_adapter.lookups import search_length
 from paceline.vllm_adapter.page_copies import BUFFER_BYTES, REPORT, CopierState, Transfer
 from paceline.vllm_adapter.step_inputs import NO_DRAFT, PlacedDraft, StepDrafts
 from vllm.v1.core.sched.output import SchedulerOutput
@@ -25,6 +27,8 @@ RUNNER_S = 2.7e-3
 RUNNER_S_PER_REQUEST = 2.8e-6
 INJECTION_S = 0.5e-3  # Paceline's worker alone, in a step with drafts that are not a head's
 INJECTION_S_PER_REQUEST = 2.5e-6
+LOOKUP_S = 0.4e-3  # in a step that continues a head's drafts; assumed from its 25 kernels, beside the injection's 35
+LOOKUP_DEVICE_S = 0.1e-3  # assumed likewise; the texts also cross the bus, since vLLM keeps them in host memory
 # A copy of KV pages. NVIDIA's H100 datasheet gives 64 GB/s each way for PCIe 5, and 3.35 TB/s for the SXM's memory.
 COPY_BYTES_PER_S = 32e9  # half of PCIe's rate
 GATHER_BYTES_PER_S = 3.35e12 / 8  # a gather and a concatenation each read and write, at half of the memory's rate
@@ -128,8 +132,12 @@ class TimedExecutor(UniProcExecutor):
         """Spend the host time before a launch, and return the part that is vLLM's own."""
         runner_s = RUNNER_S + RUNNER_S_PER_REQUEST * len(step.num_scheduled_tokens)
         drafts = step.scheduled_spec_decode_tokens
-        num_injected = len(drafts.to_inject()) if isinstance(drafts, StepDrafts) else 0
-        compute_for(runner_s + (INJECTION_S + INJECTION_S_PER_REQUEST * num_injected if num_injected else 0.0))
+        compute_for(runner_s)
+        if isinstance(drafts, StepDrafts) and (num_injected := len(drafts.to_inject())):
+            compute_for(INJECTION_S + INJECTION_S_PER_REQUEST * num_injected + LOOKUP_S * bool(drafts.longest_text))
+            if drafts.longest_text:
+                num_bytes = TOKEN_BYTES * num_injected * search_length(drafts.longest_text, num_injected)
+                self._queue.submit(time.monotonic(), LOOKUP_DEVICE_S + num_bytes / COPY_BYTES_PER_S)
         return runner_s
 
     def _new_text(self, request: Any) -> HashedText:
@@ -169,7 +177,8 @@ class TimedExecutor(UniProcExecutor):
 def _verify(text: HashedText, draft: PlacedDraft, width: int, vocab_size: int) -> list[int]:
     if draft.paths and (drafts := draft.after(text.tokens, vocab_size)[1]):
         return text.verify(drafts[:width])
-    return text.verify_head(min(width, draft.num_head_drafts))
+    num_head_drafts = min(width, draft.num_head_drafts)
+    return text.verify_head(num_head_drafts, min(width - num_head_drafts, draft.num_lookup_drafts))
 
 
 def sleep_until(time_s: float) -> None:

@@ -1,12 +1,14 @@
 """vLLM's own speculators as drafters: transformers' tokens, the predicted acceptance, and the true proposer."""
 
 from collections import Counter
+from itertools import pairwise
 
 import pytest
-from paceline.types.messages import HEAD
+from paceline.types.messages import HEAD, NGRAM
 from paceline.types.params import Grammar, GrammarKind
 from paceline.vllm_adapter.widths import captured_batch_sizes
 
+from bench.vllm_engine.agents.device import as_characters, look_up
 from tests.contract.harness import CONTEXT, MAX_STEPS, STEP_TOKENS, Harness, params, random_prompt
 from tests.vllm.async_suite import offer, send_tree
 from tests.vllm.graphs import gets_full_graph, head_dispatchers
@@ -53,7 +55,7 @@ def harness(target):
     harness.close()
 
 
-def run(harness, head, limits, *, credit=CREDIT, remote_share=0.0, has_trees=False):
+def run(harness, head, limits, *, credit=CREDIT, remote_share=0.0, has_trees=False, **grant):
     """Finish sessions, given as (session, head drafts), and check each round. Return accepted tokens by drafter."""
     rng, offered, accepted = harness.rng, set(), Counter()
     for _ in range(MAX_STEPS):
@@ -64,7 +66,7 @@ def run(harness, head, limits, *, credit=CREDIT, remote_share=0.0, has_trees=Fal
             elif session.task is None or sends_drafts:
                 drafts = [token ^ (rng.random() < 0.1) for token in session.true_drafts(12 * sends_drafts)]
                 offered.update((id(session), *pair) for pair in enumerate(drafts, len(session.tokens)))
-                offer(harness, session, drafts, credit=credit, max_head_drafts=limit)
+                offer(harness, session, drafts, credit=credit, max_head_drafts=limit, **grant)
         if all(session.done for session, _ in limits):
             break
         harness.step()
@@ -123,6 +125,29 @@ def test_a_long_lookup_is_verified_beside_the_short_head_while_steps_run_ahead(h
     assert drafts[2:4] == [(REMOTE, LONG)] * 2
     assert drafts[-2][0] == HEAD
     assert {verdict.drafter for verdict in other.verdicts[1:-1]} == {HEAD}
+
+
+@pytest.mark.parametrize("credit", [1, CREDIT])
+def test_a_lookup_in_the_requests_own_text_continues_the_heads_drafts(harness, head, credit):
+    """The target mostly repeats what it once wrote after the same token."""
+    sessions = []
+    for seed, options in enumerate(({}, {"logprobs": 1}, {"grammar": Grammar(GrammarKind.REGEX, "(?s:.{99})")}), 17):
+        start = random_prompt(seed, 4)
+        prompt = [*start, *harness.expected(start, params(max_tokens=30, **options)), *start]
+        sessions.append(harness.open(prompt, params(max_tokens=30, **options)))
+    accepted = run(harness, head, [(session, 2) for session in sessions], credit=credit, max_lookup_drafts=4)
+    assert accepted[NGRAM] > 5
+    for session in sessions:
+        text = list(session.opening.tokens)
+        for first, second in pairwise(session.verdicts):
+            assert (len(first.tokens) == first.accepted) == (second.drafter == NGRAM) or second.finish
+            if second.drafter == NGRAM:
+                assert (first.drafter, first.accepted) == (HEAD, first.verify_len)
+                assert 0 < second.accepted <= second.verify_len <= 4
+                assert list(second.tokens[: second.accepted]) == look_up(
+                    as_characters(text), first.tokens, second.accepted
+                )
+            text += first.tokens
 
 
 def test_drafts_beyond_the_limit_do_not_count_as_accepted(harness, head):

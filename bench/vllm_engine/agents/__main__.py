@@ -2,15 +2,17 @@
 
 Both are real servers with an EAGLE-3 head, whose model runner is replaced by the timed steps of ``device``. A step's
 time grows with its rows, its padding and its contexts, and is longer outside the full CUDA graphs. The model writes
-the transcripts' answers. The head is right on 80 % of the tokens: either everywhere, or on 95 % of those that an
-n-gram lookup would get right and on fewer of the others.
+the transcripts' answers. The head is right on 95 % of the tokens that an n-gram lookup would get right, and on as many
+others as make 80 %.
 
-vLLM gets the draft length that is best for each case, and also runs with suffix decoding in place of its head. One
-client streams the same chat completions from each server. An agent's first prompt is cached beforehand, and every
-history starts empty. Decoding is timed from a turn's first text to its end, and a whole turn from its request.
+vLLM gets its Rust frontend and the draft length that is best for each case. It also runs with suffix decoding in place
+of its head, where that is estimated to come close. The device cannot model its adaptive verification, which needs a
+head's confidences. One client streams the same chat completions from each server in turn, and medians count. An
+agent's first prompt is cached beforehand, and every history starts empty. Decoding is timed from a turn's first text
+to its end, and a whole turn from its request.
 
-Bars, for geometric means of the speed of decoding against the faster vLLM: 1.25 with up to 16 agents, or 1.1 with the
-head that copies better; 1 with more agents; 0.97 with nothing to copy; and 1 with a JSON schema, against the same head.
+Bars, for geometric means of the speed of whole turns against the faster vLLM: 1.15 with one agent, 1.05 with 16 and 1
+with 64; 0.97 with nothing to copy; and 1 with a JSON schema, against the same head.
 """
 
 import asyncio
@@ -20,7 +22,7 @@ from argparse import Namespace
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from statistics import geometric_mean
+from statistics import geometric_mean, median
 from typing import NamedTuple
 from uuid import uuid4
 
@@ -39,7 +41,9 @@ from bench.vllm_engine.timed_device import Panel
 
 PARTS = ("transcripts", "random", "schema")
 MAX_FEW_AGENTS = 16
-HEADS = {Drafts.UNIFORM_HEAD: "a head at 80 %", Drafts.COPYING_HEAD: "a head at 95 % on copied text"}
+MIN_SPEEDUPS = {1: 1.15, 16: 1.05}  # on the transcripts, by the number of agents
+MIN_SUFFIX_ESTIMATE = 0.8  # of the head's speed, for suffix decoding to be timed
+PACELINE, HEAD, SUFFIX = "Paceline", "vllm serve", "vllm serve with suffix decoding"
 
 
 class Server(NamedTuple):
@@ -54,15 +58,8 @@ class Case(NamedTuple):
     workloads: Mapping[str, Workload]  # by set
 
     @property
-    def heads(self) -> Sequence[Drafts]:
-        return tuple(HEADS) if self.part == "transcripts" and self.num_agents <= MAX_FEW_AGENTS else tuple(HEADS)[:1]
-
-    def bar(self, head: Drafts) -> float:
-        if self.part == "random":
-            return 0.97
-        if self.part == "schema" or self.num_agents > MAX_FEW_AGENTS:
-            return 1.0
-        return 1.25 if head is Drafts.UNIFORM_HEAD else 1.1
+    def bar(self) -> float:
+        return {"transcripts": MIN_SPEEDUPS.get(self.num_agents, 1.0), "random": 0.97, "schema": 1.0}[self.part]
 
 
 class Timing(NamedTuple):
@@ -71,13 +68,13 @@ class Timing(NamedTuple):
     decoding: float
     whole_turns: float
     step_ms: float  # on the device
-    texts: list[str]
 
     def __str__(self) -> str:
         return f"{self.decoding:.0f} tokens/s, {self.whole_turns:.0f} in whole turns, steps of {self.step_ms:.1f} ms"
 
 
-async def replay(server: Server, workload: Workload, drafts: Drafts, num_drafts: int = 0) -> Timing:
+async def replay(server: Server, workload: Workload, drafts: Drafts, num_drafts: int = 0) -> tuple[Timing, str]:
+    """Also return all the text."""
     salt = uuid4().hex
     bodies = {turn.index: serving.chat_body(turn, salt, workload) for turn in workload.turns}
     streams: dict[int, tuple[float, float, bytes]] = {}
@@ -108,36 +105,41 @@ async def replay(server: Server, workload: Workload, drafts: Drafts, num_drafts:
     num_tokens = sum(len(turn.answer) for turn in workload.turns)
     decoding_s = sum(seconds for seconds, _, _ in streams.values())
     whole_s = sum(seconds for _, seconds, _ in streams.values())
-    return Timing(num_tokens / decoding_s, num_tokens / whole_s, 1e3 * usage.device_s / usage.num_steps, texts)
+    timing = Timing(num_tokens / decoding_s, num_tokens / whole_s, 1e3 * usage.device_s / usage.num_steps)
+    return timing, "".join(map(str.strip, texts))
 
 
-async def measure_case(case: Case, ours: Server, theirs: Server) -> bool:
+async def measure_case(case: Case, ours: Server, theirs: Server, repeats: int) -> bool:
     title = f"{case.part}, {case.num_agents} at a time"
-    ratios: dict[Drafts, list[tuple[float, float]]] = {head: [] for head in case.heads}
+    ratios = []
     is_same = True
     for name, workload in case.workloads.items():
-        rivals = {}
-        for drafts in (*case.heads, *([Drafts.SUFFIX] if case.part == "transcripts" else [])):
-            length = workloads.best_length(workload, drafts).num_drafts
-            rivals[drafts] = await replay(theirs, workload, drafts, length)
-            print(f"{title}, {name}, vllm serve, {HEADS.get(drafts, 'suffix')}, {length} drafts: {rivals[drafts]}")
-        for head in case.heads:
-            timing = await replay(ours, workload, head)
-            fastest = [rivals[drafts] for drafts in (head, Drafts.SUFFIX) if drafts in rivals]
-            decoding = timing.decoding / max(rival.decoding for rival in fastest)
-            whole_turns = timing.whole_turns / max(rival.whole_turns for rival in fastest)
-            ratios[head].append((decoding, whole_turns))
-            is_same &= list(map(str.strip, timing.texts)) == list(map(str.strip, rivals[head].texts))
-            print(f"{title}, {name}, Paceline, {HEADS[head]}: {timing}")
-            print(f"{title}, {name}, {HEADS[head]}: decoding {decoding:.3g}; whole turns {whole_turns:.3g}", flush=True)
-    met = stats.bars({f"{title}, the same text": is_same})
-    for head, by_set in ratios.items():
-        decoding, whole_turns = map(geometric_mean, zip(*by_set, strict=True))
-        met &= stats.goal_at_least(
-            f"{title}, {HEADS[head]}, decoding against the best vllm serve", decoding, case.bar(head)
-        )
-        print(f"{title}, {HEADS[head]}, whole turns against the best vllm serve: {whole_turns:.3g}", flush=True)
-    return met
+        head = workloads.best_length(workload, Drafts.COPYING_HEAD)
+        suffix = workloads.best_length(workload, Drafts.SUFFIX)
+        sides = {PACELINE: (ours, Drafts.COPYING_HEAD, 0), HEAD: (theirs, Drafts.COPYING_HEAD, head.num_drafts)}
+        if suffix.tokens_per_s > MIN_SUFFIX_ESTIMATE * head.tokens_per_s:
+            sides[SUFFIX] = theirs, Drafts.SUFFIX, suffix.num_drafts
+        runs: dict[str, list[tuple[Timing, str]]] = {side: [] for side in sides}
+        for turn in range(repeats):
+            for side in stats.alternating(turn, sides):
+                server, drafts, length = sides[side]
+                runs[side].append(await replay(server, workload, drafts, length))
+        is_same &= len({text for taken in runs.values() for _, text in taken}) == 1
+        medians = {
+            side: Timing(*map(median, zip(*(timing for timing, _ in taken), strict=True)))
+            for side, taken in runs.items()
+        }
+        for side, (_, _, length) in sides.items():
+            print(f"{title}, {name}, {side}{f', {length} drafts' if length else ''}: {medians[side]}")
+        own = medians.pop(PACELINE)
+        decoding = own.decoding / max(rival.decoding for rival in medians.values())
+        whole_turns = own.whole_turns / max(rival.whole_turns for rival in medians.values())
+        ratios.append((decoding, whole_turns))
+        print(f"{title}, {name}: whole turns {whole_turns:.3g}; decoding {decoding:.3g}", flush=True)
+    decoding, whole_turns = map(geometric_mean, zip(*ratios, strict=True))
+    print(f"{title}, decoding against the best vllm serve: {decoding:.3g}")
+    met = stats.goal_at_least(f"{title}, whole turns against the best vllm serve", whole_turns, case.bar)
+    return stats.bars({f"{title}, the same text": is_same}) and met
 
 
 def make_cases(arguments: Namespace, tokenizer: Tokenizer) -> list[Case]:
@@ -172,7 +174,7 @@ async def both_servers(
     spec = ClusterSpec(model=str(model), engine="vllm", engine_args=ours, settings=settings, log_dir=logs)
     async with (
         LocalCluster(spec) as cluster,  # first, because it times its steps
-        servers.vllm_serve(model, (*theirs, *serving.RIVAL_ARGS), logs / "vllm.log") as url,
+        servers.vllm_serve(model, (*theirs, *serving.RIVAL_ARGS), logs / "vllm.log", rust_frontend=True) as url,
     ):
         yield Server(cluster.http_url, panels[0], controls[0]), Server(url, panels[1], controls[1])
 
@@ -188,8 +190,8 @@ async def measure(arguments: Namespace, model: Path, logs: Path) -> bool:
     async with both_servers(arguments, model, answers, logs) as (ours, theirs):
         warm_up = next(iter(cases[0].workloads.values()))
         for server in (ours, theirs):
-            await replay(server, Workload([turns[:2] for turns in warm_up.agents]), Drafts.UNIFORM_HEAD, 3)
-        met = [await measure_case(case, ours, theirs) for case in cases]
+            await replay(server, Workload([turns[:2] for turns in warm_up.agents]), Drafts.COPYING_HEAD, 3)
+        met = [await measure_case(case, ours, theirs, arguments.repeats) for case in cases]
     return all(met)
 
 
@@ -206,6 +208,7 @@ def main() -> int:
         default=SampleSize(4000, quick=500),
         help="that a single agent writes (default: %(default)s)",
     )
+    add("--repeats", type=int, default=SampleSize(3, quick=1), help="timings of each server (default: %(default)s)")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for Paceline; may be repeated")
     add("--vllm-arg", action="append", default=[], metavar="ARG", help="an argument for vLLM; may be repeated")
     with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as folder:

@@ -1,7 +1,9 @@
 """A simulated H100 whose Qwen3-8B writes recorded answers, and whose EAGLE-3 head is right at an imposed rate."""
 
+from array import array
 from collections.abc import Sequence
 from enum import IntEnum
+from itertools import cycle, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -9,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 from paceline.local.gpu.speedup import head_drafting
 from paceline.local.gpu.step_time import matmul_seconds
+from paceline.vllm_adapter.lookups import MAX_MATCH_TOKENS
 
 from bench.vllm_engine.timed_device import H100
 
@@ -68,6 +71,20 @@ def save_answers(panel: Path, answers: Sequence[Answer]) -> None:
 def load_answers(panel: Path) -> list[Answer]:
     with np.load(panel.with_suffix(".npz")) as stored:
         return [Answer(part[0], part[1:]) for part in np.split(stored["table"], stored["ends"][:-1], axis=1)]
+
+
+def as_characters(tokens: Sequence[int]) -> str:
+    return array("I", tokens).tobytes().decode("utf-32-le", "surrogatepass")
+
+
+def look_up(text: str, drafts: Sequence[int], count: int) -> list[int]:
+    """Return the tokens that ``vllm_adapter.lookups`` finds, without taking the host's time for a GPU's work."""
+    continued, start = text + as_characters(drafts), len(text) - 1
+    for length in range(1, min(MAX_MATCH_TOKENS, len(text)) + 1):
+        if (found := text.rfind(continued[-length:], 0, start)) < 0:
+            break
+        start = found + length
+    return list(map(ord, islice(cycle(continued[start : start + count]), count)))
 
 
 def forward_s(rows: Sequence[int], contexts: Sequence[int], padded_rows: int) -> float:

@@ -26,6 +26,7 @@ class RecordedText(HashedText):
     def __init__(self, tokens: Sequence[int], prompt_len: int, answer: Answer, drafts: Drafts) -> None:
         self.tokens = list(tokens)
         self._prompt_len = prompt_len
+        self._searched = ""  # the tokens, as of the last lookup
         self._answer: list[int] = answer.tokens.tolist()
         self._runs: list[int] = answer.runs[drafts].tolist()
 
@@ -35,15 +36,19 @@ class RecordedText(HashedText):
         self.tokens += right[:count]
         return right[:count]
 
-    def verify_head(self, num_drafts: int) -> list[int]:
-        return self.verify(self.head_drafts(num_drafts))
+    def verify_head(self, num_drafts: int, num_lookups: int = 0) -> list[int]:
+        is_reached = num_lookups and self.head_drafts(num_drafts) == self._next(num_drafts)
+        return self.verify(self.head_drafts(num_drafts, num_lookups if is_reached else 0))
 
-    def head_drafts(self, count: int) -> list[int]:
+    def head_drafts(self, count: int, num_lookups: int = 0) -> list[int]:
         position = len(self.tokens) - self._prompt_len
         run = self._runs[position] if position < len(self._runs) else 0
         drafts = self._next(count)
         if run < count:
             drafts[run:] = [WRONG_TOKEN + (drafts[run] == WRONG_TOKEN)] * (count - run)
+        if num_lookups:
+            self._searched += device.as_characters(self.tokens[len(self._searched) :])
+            drafts += device.look_up(self._searched, drafts, num_lookups)
         return drafts
 
     def _next(self, count: int) -> list[int]:
@@ -131,7 +136,8 @@ class ReplayExecutor(TimedExecutor):
         for name in widths.to_report:
             text, draft = self._recorded(name), widths.placed.get(name, NO_DRAFT)
             chosen = draft.after(text.tokens, self.model_config.get_vocab_size())[1] if draft.paths else ()
-            drafts[name] = [*(chosen or text.head_drafts(draft.num_head_drafts)), *widths[name]]
+            num_lookups = max(0, min(len(widths[name]) - draft.num_head_drafts, draft.num_lookup_drafts))
+            drafts[name] = [*(chosen or text.head_drafts(draft.num_head_drafts, num_lookups)), *widths[name]]
         return drafts
 
     def _recorded(self, name: str) -> RecordedText:

@@ -50,6 +50,7 @@ class Grant(NamedTuple):
     position: int = 0  # the length of the text that ``drafts`` continue
     drafts: tuple[int, ...] = ()  # they take precedence over the request's tree
     confidence: Sequence[float] = ()  # of the drafts, if they may be trimmed
+    max_lookup_drafts: int = 0  # from the request's own text, after the head's
 
 
 class BatchUpdate(NamedTuple):
@@ -97,7 +98,8 @@ class BatchResult:
     tokens: list[tuple[int, ...]] = field(default_factory=list)
     widths: list[int] = field(default_factory=list)  # rows of drafts and fillers
     head_drafts: list[int] = field(default_factory=list)  # how many of those came from the engine's own speculator
-    chosen_drafts: dict[int, ChosenDrafts] = field(default_factory=dict)  # this and the next two by request id
+    chosen_drafts: dict[int, ChosenDrafts] = field(default_factory=dict)  # this and the next three by request id
+    lookup_drafts: dict[int, int] = field(default_factory=dict)  # how many followed the head's, if one was accepted
     details: dict[int, OutputDetails] = field(default_factory=dict)
     failures: dict[int, str] = field(default_factory=dict)  # these requests run no more
     duration_s: float = 0.0

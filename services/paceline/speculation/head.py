@@ -9,7 +9,7 @@ INITIAL_ACCEPTED = 1.0  # tokens per round
 SESSION_SMOOTHING, SHARED_SMOOTHING = 0.1, 0.01
 PRIOR_RATE = 0.7
 PRIOR_TOKENS = 8.0
-STEP_DECAY = 0.995  # of all counts, so that a head that is no longer verified is tried again
+STEP_DECAY = 0.995  # of all counts, so that a proposer that is no longer verified is tried again
 
 
 def shared_acceptance() -> Ema:
@@ -17,7 +17,7 @@ def shared_acceptance() -> Ema:
 
 
 class HeadAcceptance:
-    """The tokens per round that a head gains for one session. It starts from the ``shared`` mean of all sessions."""
+    """The tokens per round that a head and its lookups gain for one session, starting from the ``shared`` mean."""
 
     def __init__(self, shared: Ema) -> None:
         self._shared = shared
@@ -40,8 +40,8 @@ class HeadAcceptance:
         return self.mean >= FREE.best_prefix(confidence)[1]
 
 
-class HeadRates:
-    """How often a head's first draft is accepted, and how often a later one, over all requests."""
+class DraftRates:
+    """How often a proposer's first draft is accepted, and how often a later one, over all requests."""
 
     def __init__(self) -> None:
         self._first_accepted = self._first_seen = 0.0

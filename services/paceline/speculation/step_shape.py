@@ -30,6 +30,17 @@ class RowOffer(NamedTuple):
     survival: tuple[float, ...] = ()  # each one's chance to be accepted with all before it; empty if they are required
 
 
+class LookupOffer(NamedTuple):
+    """The lookups that may continue a head's drafts."""
+
+    share: float = 0.0  # of the requests that take them
+    survival: Sequence[float] = ()  # once all of the head's drafts are accepted
+    widths: Sequence[int] = ()  # that a step may have
+
+
+NO_LOOKUPS = LookupOffer()
+
+
 class StepProfile(NamedTuple):
     """Timings with short contexts."""
 
@@ -80,12 +91,26 @@ class StepPrices:
         step_s = max(self._shortest_s, self._curve.seconds(shape.num_rows) + self._learned_s(width))
         return step_s + self._head_s(head_depth) + self._ragged_s(shape.is_ragged)
 
-    def head_depth(self, depths: Sequence[int], survival: Sequence[float], num_requests: int, usage: float) -> int:
+    def head_depth(
+        self,
+        depths: Sequence[int],
+        survival: Sequence[float],
+        num_requests: int,
+        usage: float,
+        lookups: LookupOffer = NO_LOOKUPS,
+    ) -> int:
         """Choose among ascending depths, if this share of the requests is expected to verify the head's drafts."""
+        widths = {*depths, *(lookups.widths if lookups.share else ())}
+        steps_s = {width: self._step_s(num_requests, num_requests * (width + 1)) for width in widths}
 
         def tokens_per_s(depth: int) -> float:
-            step_s = self._step_s(num_requests, num_requests * (depth + 1))
-            return (1 + sum(survival[:depth])) / (step_s + self._head_s(depth) / max(usage, 1e-3))
+            tokens, head_s = 1 + sum(survival[:depth]), self._head_s(depth) / max(usage, 1e-3)
+            reach = lookups.share * survival[depth - 1]
+            return max(
+                (tokens + reach * sum(lookups.survival[: width - depth])) / (step_s + head_s)
+                for width, step_s in steps_s.items()
+                if width >= depth
+            )
 
         return max(depths, key=tokens_per_s)
 

@@ -304,6 +304,7 @@ NO_PROPOSER = Proposer("", "")
 GRAMMAR = "grammar"  # drafter and proposer name for tokens that a grammar forces
 PREDICTION = "prediction"  # the same for tokens from a request's predicted output
 HEAD = "head"  # the name of the drafter inside a verifier's engine
+NGRAM = "ngram"  # drafter and proposer name for lookups in a request's own text
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -330,6 +331,7 @@ class VerifyTask:
     round_spans: bool = False  # ``trace`` is the span of this round alone; see ``round_trace``
     max_head_drafts: int = 0  # from the verifier's head, in each credited round that has no other drafts
     takes_columns: bool = False  # results need a prefix digest only if they end the output
+    max_lookup_drafts: int = 0  # from the session's own text, after the head's drafts
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -337,7 +339,8 @@ class Verdict:
     """What one round committed.
 
     Invariant: sources reads ACCEPTED* then at most one of CORRECTED | BONUS | TARGET_ONLY, which is missing only
-    when a stop or the length limit ended the output inside the accepted run, or the options leave no token after it.
+    when a stop or the length limit ended the output inside the accepted run, the options leave no token after it, or
+    a lookup continued a head's drafts. Its drafts are then the next round, whose ``drafter`` is NGRAM.
     """
 
     tokens: tuple[int, ...]
@@ -411,7 +414,6 @@ class RoundStats:
 
     def add(self, verdict: Verdict, drafted: int, missed: bool) -> None:
         """Count a verdict: ``drafted`` tokens were proposed, or the draft was requested and ``missed``."""
-        self.rounds += 1
         self.drafted += drafted
         self.missed_drafts += missed
         self.lossy |= verdict.lossy
@@ -419,9 +421,15 @@ class RoundStats:
         for source in verdict.sources:
             self.by_source[source] += 1
         if verdict.verify_len:
+            self.speculative_commits += len(verdict.tokens)
+        if verdict.drafter == NGRAM and self.per_round_verified:  # the same step as its head's round
+            self.per_round_verified[-1] += verdict.verify_len
+            self.per_round_accepted[-1] += verdict.accepted
+            return
+        self.rounds += 1
+        if verdict.verify_len:
             self.per_round_verified.append(verdict.verify_len)
             self.per_round_accepted.append(verdict.accepted)
-            self.speculative_commits += len(verdict.tokens)
 
     @property
     def committed(self) -> int:

@@ -171,7 +171,7 @@ class FeatureFeed(_message.Message):
     def __init__(self, address: _Optional[str] = ..., incarnation: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., projector: _Optional[str] = ...) -> None: ...
 
 class VerifyTask(_message.Message):
-    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence", "leaves", "credit", "is_update", "round_spans", "max_merged_rounds", "max_head_drafts", "takes_columns", "more")
+    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence", "leaves", "credit", "is_update", "round_spans", "max_merged_rounds", "max_head_drafts", "takes_columns", "more", "max_lookup_drafts")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     DRAFT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     DRAFTER_FIELD_NUMBER: _ClassVar[int]
@@ -189,6 +189,7 @@ class VerifyTask(_message.Message):
     MAX_HEAD_DRAFTS_FIELD_NUMBER: _ClassVar[int]
     TAKES_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
+    MAX_LOOKUP_DRAFTS_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     draft_tokens: _containers.RepeatedScalarFieldContainer[int]
     drafter: str
@@ -206,7 +207,8 @@ class VerifyTask(_message.Message):
     max_head_drafts: int
     takes_columns: bool
     more: VerifyTaskColumns
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ..., credit: _Optional[int] = ..., is_update: _Optional[bool] = ..., round_spans: _Optional[bool] = ..., max_merged_rounds: _Optional[int] = ..., max_head_drafts: _Optional[int] = ..., takes_columns: _Optional[bool] = ..., more: _Optional[_Union[VerifyTaskColumns, _Mapping]] = ...) -> None: ...
+    max_lookup_drafts: int
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ..., credit: _Optional[int] = ..., is_update: _Optional[bool] = ..., round_spans: _Optional[bool] = ..., max_merged_rounds: _Optional[int] = ..., max_head_drafts: _Optional[int] = ..., takes_columns: _Optional[bool] = ..., more: _Optional[_Union[VerifyTaskColumns, _Mapping]] = ..., max_lookup_drafts: _Optional[int] = ...) -> None: ...
 
 class VerifyTaskColumns(_message.Message):
     __slots__ = ("fences", "proposals", "traceparents")

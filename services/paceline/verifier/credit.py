@@ -6,7 +6,7 @@ from paceline.types.messages import MAX_CREDIT, VerifyTask
 class Credit:
     """Granted by the task that starts a round, and replaced by the next such task."""
 
-    __slots__ = ("first_round", "last_round", "max_head_drafts", "needs_digests", "round_spans")
+    __slots__ = ("first_round", "last_round", "max_head_drafts", "max_lookup_drafts", "needs_digests", "round_spans")
 
     def __init__(self, task: VerifyTask) -> None:
         self.first_round = task.fence.round_id
@@ -28,3 +28,4 @@ class Credit:
         self.last_round = task.fence.round_id + min(task.credit, MAX_CREDIT) - 1
         self.round_spans = task.round_spans
         self.max_head_drafts = task.max_head_drafts
+        self.max_lookup_drafts = task.max_lookup_drafts

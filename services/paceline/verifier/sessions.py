@@ -17,7 +17,6 @@ from paceline.types.facts import StepPart
 from paceline.types.messages import (
     EMPTY_PROPOSAL,
     GRAMMAR,
-    HEAD,
     Draft,
     Fence,
     Proposal,
@@ -69,7 +68,7 @@ class PendingRound:
         self.trace = task.trace
         self.is_traced = task.trace.is_sampled
         self.drafts: tuple[int, ...] = ()
-        self.drafter = ""  # GRAMMAR or HEAD, if the drafts are neither the proposal's nor the chain's
+        self.drafter = ""  # GRAMMAR, HEAD or NGRAM, if the drafts are neither the proposal's nor the chain's
         self.chain = NO_CHAIN  # set if the drafts come from the session's buffer
         self.arrived_s = now
         self.started_s: float | None = None  # start of its first step
@@ -123,10 +122,10 @@ class PendingRound:
         self.drafts = drafts
         self.drafter = GRAMMAR
 
-    def use_head_drafts(self, accepted: Sequence[int], num_drafts: int) -> None:
-        """Record that the step verified the head's drafts. The rejected ones never leave the device."""
+    def use_engine_drafts(self, drafter: str, accepted: Sequence[int], num_drafts: int) -> None:
+        """Record that the step verified drafts that the device made. The rejected ones never leave it."""
         self.drafts = (*accepted, *(UNKNOWN_DRAFT,) * (num_drafts - len(accepted)))
-        self.drafter = HEAD
+        self.drafter = drafter
         self.chain = NO_CHAIN
 
 

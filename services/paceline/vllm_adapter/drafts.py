@@ -6,6 +6,7 @@ their branches on the device.
 
 import math
 from array import array
+from collections.abc import Mapping, Sized
 from dataclasses import dataclass, field
 from itertools import accumulate, takewhile, zip_longest
 from operator import mul
@@ -15,13 +16,10 @@ from paceline.engine.round_requests import NO_DRAFTS, NextDrafts, chosen_from
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain
 from paceline.speculation.step_shape import RowOffer
 from paceline.types.draft_tree import FRACTIONS, SEPARATOR, TOKEN_BYTES
-from paceline.types.params import MAX_DRAFT_TOKENS
 from paceline.vllm_adapter.batch import Entry
 from paceline.vllm_adapter.step_inputs import NO_DRAFT, PlacedDraft
 
 MAX_TREE_BYTES = 1024 * TOKEN_BYTES  # per request on the device; the last branches of a larger tree are left out
-# By the number of drafts. Most requests of a step share one of each.
-_HEAD_ONLY = [PlacedDraft(num_head_drafts=count) for count in range(MAX_DRAFT_TOKENS + 1)]
 _NO_OFFER = RowOffer(0)
 
 
@@ -33,37 +31,47 @@ class DraftPlan:
     max_width: int
     previous: dict[str, PlacedDraft]
     head_survival: tuple[float, ...]
+    lookup_survival: tuple[float, ...]  # once all of the head's drafts are accepted
     offers: list[RowOffer] = field(default_factory=list)  # in the order of ``add``
     placed: dict[str, PlacedDraft] = field(default_factory=dict)
     known: dict[str, NextDrafts] = field(default_factory=dict)  # of a grant or a grammar, or of a text on the host
     trees: dict[str, Chain] = field(default_factory=dict)  # of the others: any chain of the paths they were given
     num_copying: float = 0.0  # the requests that are expected to follow a path through this step and beyond
-    _head_offers: dict[int, RowOffer] = field(default_factory=dict)
+    _own: dict[tuple[int, int], tuple[PlacedDraft, RowOffer]] = field(default_factory=dict)  # shared by most requests
 
     def add(self, name: str, entry: Entry) -> None:
         """Raises the errors of the request's grammar."""
-        num_head = entry.num_head_drafts and min(entry.grant.max_head_drafts, entry.num_head_drafts)
+        own, own_offer = self._own_drafts(entry)
         offer = None
         if not entry.takes_drafts:
-            num_head = 0
+            own = NO_DRAFT
         elif entry.is_sampling:
             if chains := entry.buffer.continuations(entry.tokens):
-                offer = self._add_tree(name, entry, chains, num_head)
-            if entry.masks is not None and offer is None and not num_head:  # a head drafts forced tokens too
+                offer = self._add_tree(name, entry, chains, own, own_offer)
+            if entry.masks is not None and offer is None and not own.num_head_drafts:  # a head drafts forced tokens too
                 offer = self._add_forced(name, entry, entry.masks.forced(()))
         elif (drafts := entry.next_drafts()) is not NO_DRAFTS:
             tokens = array("I", takewhile(range(self.vocab_size).__contains__, drafts.tokens))
             self.known[name] = drafts
-            self.placed[name] = PlacedDraft(len(entry.tokens), SEPARATOR + tokens, len(tokens), num_head)
+            self.placed[name] = PlacedDraft(len(entry.tokens), SEPARATOR + tokens, len(tokens), own.num_head_drafts)
             num_tokens = min(len(tokens), self.max_width)
             offer = RowOffer(num_tokens, tuple(accumulate(drafts.confidence[:num_tokens], mul)))
-        if num_head:
-            self.placed.setdefault(name, _HEAD_ONLY[num_head])
+        if own.num_head_drafts:
+            self.placed.setdefault(name, own)
             if entry.source.has_fixed_k:
-                offer = RowOffer(max(num_head, offer.num_tokens if offer else 0))
-            elif offer is None and (offer := self._head_offers.get(num_head)) is None:
-                offer = self._head_offers[num_head] = RowOffer(num_head, self.head_survival[:num_head])
+                offer = RowOffer(max(own.num_head_drafts, offer.num_tokens if offer else 0))
+            elif offer is None:
+                offer = own_offer
         self.offers.append(offer or _NO_OFFER)
+
+    def longest_text(self, decodes: Mapping[str, Entry], widths: Mapping[str, Sized]) -> int:
+        """Return the most tokens that a request with rows for a lookup can have once the step in flight has ended."""
+        lengths = (
+            len(decodes[name].tokens) + self.max_width + 1
+            for name, rows in widths.items()
+            if (draft := self.placed.get(name, NO_DRAFT)).num_lookup_drafts and len(rows) > draft.num_head_drafts
+        )
+        return max(lengths, default=0)
 
     def verified(self, name: str, entry: Entry, draft: PlacedDraft) -> tuple[ChosenDrafts | None, int]:
         """Repeat the device's choice, once the text before the step is known.
@@ -78,7 +86,22 @@ class DraftPlan:
         chosen = self.known[name].chosen
         return chosen._replace(tokens=tokens) if chosen is not None and chosen.from_grammar else chosen, 0
 
-    def _add_tree(self, name: str, entry: Entry, chains: list[Chain], num_head: int) -> RowOffer | None:
+    def _own_drafts(self, entry: Entry) -> tuple[PlacedDraft, RowOffer]:
+        """Return the head's drafts, and the lookup that may continue them."""
+        limits = min(entry.grant.max_head_drafts, entry.num_head_drafts), entry.grant.max_lookup_drafts
+        if (own := self._own.get(limits)) is None:
+            num_head, max_lookups = limits
+            survival = self.head_survival[:num_head]
+            if num_head:
+                num_lookups = min(max_lookups, self.max_width - num_head)
+                survival += tuple([survival[-1] * chance for chance in self.lookup_survival[:num_lookups]])
+            placed = PlacedDraft(num_head_drafts=num_head, num_lookup_drafts=len(survival) - num_head)
+            own = self._own[limits] = placed, RowOffer(len(survival), survival)
+        return own
+
+    def _add_tree(
+        self, name: str, entry: Entry, chains: list[Chain], own: PlacedDraft, own_offer: RowOffer
+    ) -> RowOffer | None:
         best = NO_CHAIN
         best_survival: tuple[float, ...] = ()
         best_reach = 0.0
@@ -86,16 +109,18 @@ class DraftPlan:
             reach, survival = self._estimate(name, entry, chain)
             if best is NO_CHAIN or reach * sum(survival) > best_reach * sum(best_survival):
                 best, best_reach, best_survival = chain, reach, survival
-        head = entry.buffer.head if num_head else None
+        head = entry.buffer.head if own.num_head_drafts else None
         if head is not None and head.mean >= sum(best_survival):
             return None
         min_drafts = 1 if head is None else min(len(best_survival), math.ceil(head.mean + 0.5))
         paths = best.row.tokens[:MAX_TREE_BYTES]
         self.trees[name] = best
-        self.placed[name] = PlacedDraft(best.row.position, paths, self._max_drafts(entry, best), num_head, min_drafts)
-        if len(best_survival) > num_head:
+        self.placed[name] = own._replace(
+            position=best.row.position, paths=paths, max_drafts=self._max_drafts(entry, best), min_drafts=min_drafts
+        )
+        if len(best_survival) > own.num_head_drafts:
             self.num_copying += best_reach * best_survival[-1]
-        pairs = zip_longest(best_survival, self.head_survival[:num_head], fillvalue=0.0)
+        pairs = zip_longest(best_survival, own_offer.survival, fillvalue=0.0)
         mixed = tuple([best_reach * ours + (1 - best_reach) * heads for ours, heads in pairs])
         return RowOffer(len(mixed), mixed)
 
@@ -121,7 +146,7 @@ class DraftPlan:
         in_flight = self.previous.get(name, NO_DRAFT)
         num_drafts = len(in_flight.after(entry.tokens, self.vocab_size)[1]) if in_flight.paths else 0
         if not num_drafts and entry.buffer.head is not None:
-            num_drafts = min(in_flight.num_head_drafts, round(entry.buffer.head.mean))
+            num_drafts = min(in_flight.num_head_drafts + in_flight.num_lookup_drafts, round(entry.buffer.head.mean))
         return int(min(1 + num_drafts, entry.request.num_output_placeholders))
 
     def _max_drafts(self, entry: Entry, chain: Chain) -> int:

@@ -26,7 +26,7 @@ from paceline.engine.round_engine import (
     SelectDrafts,
 )
 from paceline.engine.round_requests import CompileGrammar
-from paceline.speculation.step_shape import StepPrices, StepProfile, StepShape
+from paceline.speculation.step_shape import LookupOffer, StepPrices, StepProfile, StepShape
 from paceline.vllm_adapter.batch import Entry, VllmBatch
 from paceline.vllm_adapter.drafts import DraftPlan
 from paceline.vllm_adapter.images import VllmImages
@@ -197,7 +197,8 @@ class VllmEngine:
                 with_masks[name] = entry
         fillers = schedule.scheduled_spec_decode_tokens
         to_report = [name for name in with_masks if name in fillers]
-        schedule.scheduled_spec_decode_tokens = StepDrafts(fillers, drafts.placed, to_report)
+        longest_text = drafts.longest_text(by_name, fillers)
+        schedule.scheduled_spec_decode_tokens = StepDrafts(fillers, drafts.placed, to_report, longest_text)
         forward = self.core.model_executor.execute_model(schedule, non_block=True)
         launch = Launch(schedule, forward, drafts, shape, prefill_starts, with_masks, started_s)
         if prefill_starts:
@@ -233,7 +234,8 @@ class VllmEngine:
         """A request whose grammar fails is removed from ``decodes``."""
         previous = self._in_flight[0].drafts.placed if self._in_flight else {}
         head_survival = self._outputs.head_rates.survival(max(self.widths.head_depths, default=0))
-        plan = DraftPlan(self.info.vocab_size, self.max_draft_tokens, previous, head_survival)
+        lookup_survival = self._outputs.lookup_rates.survival(self.max_draft_tokens if head_survival else 0)
+        plan = DraftPlan(self.info.vocab_size, self.max_draft_tokens, previous, head_survival, lookup_survival)
         for name, entry in list(decodes.items()):
             try:
                 plan.add(name, entry)
@@ -252,7 +254,9 @@ class VllmEngine:
         depths = [depth for depth in depths if depth in captured] or depths
         usage = (len(users) - drafts.num_copying) / len(entries)
         allowed = [depth for depth in depths if depth >= required] or depths[-1:]
-        return self.prices.head_depth(allowed, drafts.head_survival, len(entries), usage)
+        share = sum(bool(entry.grant.max_lookup_drafts) for entry in users) / len(users)
+        lookups = LookupOffer(share, drafts.lookup_survival, captured or [self.max_draft_tokens])
+        return self.prices.head_depth(allowed, drafts.head_survival, len(entries), usage, lookups)
 
     def _set_widths(
         self,

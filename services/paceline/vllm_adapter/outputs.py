@@ -16,7 +16,7 @@ from paceline.engine.round_engine import (
     StepFeatures,
 )
 from paceline.sampling.sampler import NO_TOKEN, NOT_FINITE
-from paceline.speculation.head import HeadRates
+from paceline.speculation.head import DraftRates
 from paceline.speculation.step_shape import StepShape
 from paceline.vllm_adapter.batch import RUNNING, Entry, VllmBatch
 from paceline.vllm_adapter.drafts import DraftPlan
@@ -45,7 +45,8 @@ class Launch:
 class OutputReader:
     def __init__(self, batch: VllmBatch, info: EngineInfo, widths: Widths) -> None:
         self.num_recomputed_tokens = 0  # because of preemption
-        self.head_rates = HeadRates()
+        self.head_rates = DraftRates()
+        self.lookup_rates = DraftRates()  # after a head's drafts that were all accepted
         self._batch = batch
         self._info = info
         self._widths = widths
@@ -90,6 +91,7 @@ class OutputReader:
                 self._batch.forget(entry)  # before its pages can enter the prefix cache
             self._add(result, launch, name, entry, tokens)
         self.head_rates.end_step()
+        self.lookup_rates.end_step()
         return result
 
     def _drop_step(self, entry: Entry, *, had_drafts: bool) -> None:
@@ -109,9 +111,14 @@ class OutputReader:
             if chosen is not None:
                 result.chosen_drafts[entry.request_id] = chosen
             elif num_head_drafts and entry.buffer.head is not None:
-                num_accepted = min(len(tokens) - 1, num_head_drafts)
+                num_lookups = min(width - num_head_drafts, draft.num_lookup_drafts)
+                num_accepted = min(len(tokens) - 1, num_head_drafts + num_lookups)
                 entry.buffer.head.observe(num_accepted)
-                self.head_rates.observe(num_head_drafts, num_accepted)
+                self.head_rates.observe(num_head_drafts, min(num_accepted, num_head_drafts))
+                if num_lookups and num_accepted >= num_head_drafts:
+                    self.lookup_rates.observe(num_lookups, num_accepted - num_head_drafts)
+                if num_accepted > num_head_drafts:
+                    result.lookup_drafts[entry.request_id] = num_lookups
         result.request_ids.append(entry.request_id)
         result.tokens.append(tokens)
         result.widths.append(width)

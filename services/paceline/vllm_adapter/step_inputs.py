@@ -34,6 +34,7 @@ class PlacedDraft(NamedTuple):
     max_drafts: int = 0
     num_head_drafts: int = 0  # of vLLM's own speculator, which are verified if no path continues the text
     min_drafts: int = 1  # the rest of a path is left unused if it is shorter
+    num_lookup_drafts: int = 0  # that may continue the head's
 
     def after(self, text: Sequence[int], vocab_size: int) -> tuple[int, tuple[int, ...]]:
         """Return the index in the paths and the tokens of the drafts that ``tree_search`` chooses on the device."""
@@ -50,11 +51,16 @@ class StepDrafts(dict[str, list[int]]):
     """Takes the place of vLLM's scheduled draft tokens, of which its workers read only the number."""
 
     def __init__(
-        self, fillers: dict[str, list[int]], placed: dict[str, PlacedDraft], to_report: Sequence[str] = ()
+        self,
+        fillers: dict[str, list[int]],
+        placed: dict[str, PlacedDraft],
+        to_report: Sequence[str] = (),
+        longest_text: int = 0,
     ) -> None:
         super().__init__(fillers)
         self.placed = placed
         self.to_report = to_report  # the requests whose masks need the drafts that the device has chosen
+        self.longest_text = longest_text  # of the requests that have rows for a lookup after their head's drafts
 
     def to_inject(self) -> list[str]:
         """Return the requests whose rows are not simply the drafts that a head has left on the device."""

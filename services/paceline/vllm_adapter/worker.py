@@ -126,7 +126,8 @@ class VerifierWorker(PlatformWorker):
         slots = [states.req_id_to_index[name] for name in names]
         placed = [drafts.placed.get(name, NO_DRAFT) for name in names]
         table = async_tensor_h2d(make_table(slots, placed), device=states.device)
-        write_drafts(table, states.all_token_ids.gpu, states.total_len.gpu, states.draft_tokens, states.vocab_size)
+        texts, text_lens = states.all_token_ids.gpu, states.total_len.gpu
+        write_drafts(table, texts, text_lens, states.draft_tokens, states.vocab_size, longest_text=drafts.longest_text)
 
 
 class _AsyncOutputWithFeatures(AsyncModelRunnerOutput):

@@ -4,7 +4,7 @@ import math
 import random
 
 import pytest
-from paceline.speculation.head import HeadRates
+from paceline.speculation.head import DraftRates
 from paceline.speculation.step_shape import RowOffer, StepPrices, StepProfile, StepShape
 
 POINTS = ((1, 0.007), (128, 0.0075), (256, 0.009), (512, 0.014), (1024, 0.026))
@@ -72,11 +72,11 @@ def test_long_contexts_make_rows_cheaper_unless_each_row_pays_for_them(width_s, 
 
 
 def test_a_heads_rates_are_learned_and_fade_when_it_is_not_verified():
-    rates, rng = HeadRates(), random.Random(0)
+    rates, rng = DraftRates(), random.Random(0)
     for _ in range(4000):
         right = [rng.random() < chance for chance in (0.5, 0.9, 0.9)]
         rates.observe(3, [*right, False].index(False))
     assert rates.survival(3) == pytest.approx((0.5, 0.45, 0.405), abs=0.02)
     for _ in range(3000):
         rates.end_step()
-    assert rates.survival(2) == pytest.approx(HeadRates().survival(2), abs=0.01)
+    assert rates.survival(2) == pytest.approx(DraftRates().survival(2), abs=0.01)

@@ -61,7 +61,7 @@ def test_a_result_keeps_infinite_logprobs_features_and_a_dead_end():
     scores = Scores((TokenLogprobs(-float("inf"), 9),), (TokenLogprobs(-0.1, 1, (4,), (-0.1,)),))
     details = OutputDetails(3, 0, scores, StepFeatures(2, {"projector": memoryview(b"abc")}))
     chosen = ChosenDrafts((4,), b"\xff", 3, 1, Proposer("ngram", "lookup"))
-    result = BatchResult([1, 2], [(4, 5), (NO_TOKEN,)], [1, 0], [0, 0], {1: chosen}, {1: details}, {3: "error"}, 0.25)
+    result = BatchResult([1, 2], [(4, 5), (NO_TOKEN,)], [1, 0], [0, 0], {1: chosen}, {2: 8}, {1: details}, {3: "error"})
     assert relayed(result) == result
 
 

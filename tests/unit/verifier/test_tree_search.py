@@ -8,6 +8,7 @@ from paceline.vllm_adapter.launch_timing import MARGIN_S, MAX_DELAY_S, NUM_RECEN
 from paceline.vllm_adapter.step_inputs import PlacedDraft
 from paceline.vllm_adapter.tree_search import make_table, write_drafts
 
+from bench.vllm_engine.agents.device import as_characters, look_up
 from tests.unit.verifier.verifier_kit import paths
 
 VOCAB = 10
@@ -37,6 +38,37 @@ def test_the_device_and_the_host_choose_the_same_branch():
         assert drafts[slot].tolist() == [*expected, *[FILLER] * WIDTH][:WIDTH]
         num_branches += bool(chosen) and start > CONTEXT
     assert num_branches > 20
+
+
+def continued(text, head, num_lookups, path=()):
+    placed = PlacedDraft(len(text), paths(path).tokens if path else b"", 8, len(head), 1, num_lookups)
+    drafts = torch.tensor([[*head, *[-1] * (8 - len(head))]])
+    table, texts = torch.from_numpy(make_table([0], [placed])), torch.tensor([[*text, 0, 0]], dtype=torch.int32)
+    write_drafts(table, texts, torch.tensor([len(text)], dtype=torch.int32), drafts, VOCAB, longest_text=len(text))
+    return drafts[0].tolist()
+
+
+def test_a_lookup_continues_the_heads_drafts_from_the_latest_of_the_longest_matches():
+    text = [0, 1, 2, 3, 4, 5, 1, 2, 3, 6, 7, 8, 2, 3, 5, 5, 1]
+    assert continued(text, [2, 3], 3) == [2, 3, 6, 7, 8, FILLER, FILLER, FILLER]
+    assert continued(text, [2, 3], 0) == [2, 3, *[FILLER] * 6]
+    assert continued(text, [2, 3], 3, path=[4, 4]) == [4, 4, *[FILLER] * 6]
+    assert continued([0, 1, 2, 1], [2], 7) == [2, 1, 2, 1, 2, 1, 2, 1]
+    assert continued([0, 1, 2, VOCAB, 3, 1], [2], 2)[:3] == [2, FILLER, 3], "an image's token may lack an embedding"
+
+
+def test_the_simulated_gpu_finds_the_same_continuations_as_the_device():
+    rng = random.Random(0)
+    texts = [[0, *rng.choices((1, 2, 3), (20, 2, 1), k=rng.randrange(1, 90))] for _ in range(300)]
+    heads = [rng.choices((1, 2, 4), (9, 2, 1), k=rng.randint(1, 4)) for _ in texts]
+    slots = rng.sample(range(len(texts)), 200)
+    table = make_table(slots, [PlacedDraft(num_head_drafts=len(heads[slot]), num_lookup_drafts=20) for slot in slots])
+    drafts = torch.tensor([[*head, *[-1] * (12 - len(head))] for head in heads])
+    padded = torch.tensor([[*text, *[5] * (100 - len(text))] for text in texts], dtype=torch.int32)
+    write_drafts(torch.from_numpy(table), padded, torch.tensor(list(map(len, texts))), drafts, VOCAB, longest_text=90)
+    for slot in slots:
+        head = heads[slot]
+        assert drafts[slot].tolist() == head + look_up(as_characters(texts[slot]), head, 12 - len(head))
 
 
 @pytest.mark.parametrize(("launch_s", "delay_s"), [(0.002, 0.006 - MARGIN_S), (0.009, 0.0)])

@@ -20,9 +20,8 @@ from paceline.drafters.lookups.occurrences import MAX_MATCH_TOKENS, Suffix
 from paceline.drafters.lookups.ranking import Vote
 from paceline.types.draft_tree import TOKEN_BYTES
 from paceline.types.errors import InvalidRequest
-from paceline.types.messages import Proposal
+from paceline.types.messages import NGRAM, Proposal
 
-NGRAM = "ngram"
 CONTINUATION = "continuation"
 MIN_COPY_TOKENS = 4  # a match this long means that the output is copying a passage
 MAX_EDIT_TOKENS = 96  # how far the rest of a passage is looked for, in both its source and the output

@@ -48,6 +48,7 @@ class CreditGrants:
             round_spans=self._round_spans,
             max_head_drafts=session.max_head_drafts,
             takes_columns=True,
+            max_lookup_drafts=session.max_lookup_drafts,
         )
         self._state.actions.verifies[session.verifier.worker].append(task)
 

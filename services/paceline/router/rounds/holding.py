@@ -19,6 +19,7 @@ from paceline.router.rounds.verifier_placement import VerifierPlacement
 from paceline.router.rounds.workers.table import KnownVerifier
 from paceline.types.errors import PacelineError
 from paceline.types.facts import RoundFact
+from paceline.types.messages import NGRAM
 
 POLL_S = 0.05  # room also appears without a message, as during a long prefill
 OPEN_GRACE_S = 4.0  # past the queue timeout, for a verifier to open a session; HTTP's first keep-alive comes after 5 s
@@ -73,7 +74,7 @@ class Holding:
         gaps_s = 0.0
         for fact in facts:
             if fact.committed is not None and fact.placement is None:
-                num_rounds += 1
+                num_rounds += fact.committed.verdict.drafter != NGRAM  # which shares the step of a head's round
                 num_tokens += len(fact.committed.verdict.tokens)
                 gaps_s += fact.since_s
         if num_tokens:

@@ -241,7 +241,7 @@ class RoundLoop:
 
 
 def _verifiers_own_drafts(session: Session, verdict: Verdict) -> tuple[int, str]:
-    """Return the number of drafts and their model id, for a round that a head or a grammar drafted."""
+    """Return the number of drafts and their model id, for a round that a head, its lookup or a grammar drafted."""
     if verdict.drafter == HEAD and session.model.head is not None:
         return verdict.verify_len, session.model.head.model_id
     return len(session.slot.proposal.tokens) + verdict.verify_len, verdict.drafter

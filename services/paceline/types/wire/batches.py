@@ -76,6 +76,7 @@ def read_verify_tasks(message: verifier_pb2.VerifyTask) -> list[VerifyTask]:
             first.round_spans,
             first.max_head_drafts,
             first.takes_columns,
+            first.max_lookup_drafts,
         )
         for fence, proposal, trace in zip(fences, proposals, traces, strict=True)
     ]

@@ -65,6 +65,7 @@ def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None
     message.features_later = task.features_later
     message.max_head_drafts = task.max_head_drafts
     message.takes_columns = task.takes_columns
+    message.max_lookup_drafts = task.max_lookup_drafts
     if task.credit > 1 or task.is_update:
         message.credit, message.is_update, message.round_spans = task.credit, task.is_update, task.round_spans
     if task.trimmable:
@@ -95,6 +96,7 @@ def from_verify_task(message: verifier_pb2.VerifyTask) -> VerifyTask:
         message.round_spans,
         message.max_head_drafts,
         message.takes_columns,
+        message.max_lookup_drafts,
     )
 
 

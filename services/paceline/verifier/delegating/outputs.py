@@ -19,7 +19,13 @@ class RequestOutput(NamedTuple):
     num_head_drafts: int = 0
     chosen_drafts: ChosenDrafts | None = None
     details: OutputDetails | None = None
+    num_lookup_drafts: int | None = None  # after the head's; they are a round of their own
     failure: str = ""
+
+    @property
+    def is_lookup(self) -> bool:
+        """Whether it is what remains of a step after the head's round."""
+        return bool(self.num_lookup_drafts) and not self.num_head_drafts
 
     def after(self, count: int, row_bytes: Mapping[str, int]) -> RequestOutput:
         """Return what remains after the first tokens. ``row_bytes`` has the size of each projector's features."""
@@ -30,14 +36,15 @@ class RequestOutput(NamedTuple):
                 rows = {name: data[count * row_bytes[name] :] for name, data in features.rows.items()}
                 features = StepFeatures(features.start + count, rows)
             details = OutputDetails(scores=Scores(samples=details.scores.samples[count:]), features=features)
-        return RequestOutput(tokens, len(tokens) - 1, details=details)
+        num_lookups = self.num_lookup_drafts if count == self.num_head_drafts else None
+        return RequestOutput(tokens, len(tokens) - 1, details=details, num_lookup_drafts=num_lookups)
 
 
 def outputs_of(result: BatchResult) -> Iterator[tuple[int, RequestOutput]]:
     """Yield each request's id and part of a step, and then the failures."""
     ids = result.request_ids
-    chosen_drafts, details = map(result.chosen_drafts.get, ids), map(result.details.get, ids)
-    outputs = map(RequestOutput, result.tokens, result.widths, result.head_drafts, chosen_drafts, details)
+    by_id = (map(column.get, ids) for column in (result.chosen_drafts, result.details, result.lookup_drafts))
+    outputs = map(RequestOutput, result.tokens, result.widths, result.head_drafts, *by_id)
     yield from zip(ids, outputs, strict=True)
     for request_id, failure in result.failures.items():
         yield request_id, RequestOutput((), failure=failure)

@@ -12,9 +12,10 @@ from itertools import count
 
 from paceline.engine.interface import EngineInfo, Scores, SliceResult
 from paceline.engine.round_engine import NO_SCORES, BatchResult, BatchUpdate, Grant, NewRequest, StepFeatures
+from paceline.sampling.sampler import NO_TOKEN
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain, TreeRow
 from paceline.text.output_processor import Detokenizer
-from paceline.types.messages import Resync, StepReport, Verdict, VerifyResult, VerifyTask
+from paceline.types.messages import HEAD, NGRAM, Resync, StepReport, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.delegating.features import FeatureCache, SessionFeatures
 from paceline.verifier.delegating.outputs import RequestOutput, judge, outputs_of
 from paceline.verifier.feeds import FeatureRange
@@ -128,6 +129,9 @@ class DelegatingVerifier(Verifier):
         num_rows = 0
         for request in requests:
             num_rows += self._advance(request, output, started_s, result.duration_s, now)
+            if request in self._answerable and request.outputs[0].is_lookup:
+                del self._answerable[request]  # the step's second round leaves in the same message
+                self._advance(request, output, now, 0.0, now)
         return output, self._report(result, output.num_rounds, result.num_decode_rows or num_rows)
 
     def fail(self) -> tuple[StepOutput, StepReport]:
@@ -181,6 +185,7 @@ class DelegatingVerifier(Verifier):
             position=len(session.ledger.tokens),
             drafts=pending.drafts,
             confidence=tuple(pending.confidence),
+            max_lookup_drafts=min(pending.credit.max_lookup_drafts, self.limits.max_draft_tokens),
         )
 
     def _max_head_drafts(self, session: VerifierSession, pending: PendingRound) -> int:
@@ -275,7 +280,8 @@ class DelegatingVerifier(Verifier):
         scores = NO_DETAILS
         if details is not None and details.scores != NO_SCORES:
             scores = SliceResult((), Scores(details.scores.prompt, details.scores.samples[:num_tokens]))
-        outcome = session.commit(pending, num_drafts, tokens[:num_tokens], scores, self.info.model_id)
+        samples = (*tokens[:num_tokens], NO_TOKEN)  # which ends a round that has only accepted drafts
+        outcome = session.commit(pending, num_drafts, samples, scores, self.info.model_id)
         if session.output.finish is not None or isinstance(outcome, Resync):
             self._close_request(session)
         elif features is not None:
@@ -288,7 +294,12 @@ class DelegatingVerifier(Verifier):
         if output.num_head_drafts and (limit := self._max_head_drafts(session, pending)):
             num_drafts = min(output.num_head_drafts, limit)
             num_accepted = min(len(tokens) - 1, num_drafts)
-            pending.use_head_drafts(tokens[:num_accepted], num_drafts)
+            pending.use_engine_drafts(HEAD, tokens[:num_accepted], num_drafts)
+            is_continued = output.num_lookup_drafts and num_drafts == output.num_head_drafts
+            return num_drafts, num_accepted if is_continued else num_accepted + 1
+        if output.is_lookup and (num_drafts := min(output.num_lookup_drafts or 0, session.output.remaining - 1)):
+            num_accepted = min(len(tokens) - 1, num_drafts)
+            pending.use_engine_drafts(NGRAM, tokens[:num_accepted], num_drafts)
             return num_drafts, num_accepted + 1
         # A step that was launched ahead may verify drafts beyond the response's limit.
         if chosen is not None and not pending.drafts and (drafts := chosen.tokens[: session.output.remaining - 1]):

@@ -7,7 +7,7 @@ from paceline.router.rounds.drafts.heads import draft_sources
 from paceline.router.rounds.sessions.session import Phase, SessionSpec
 from paceline.speculation.steering import Restriction, Scope, Steering
 from paceline.types.messages import HEAD, DraftResult, Proposal
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.types.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationMode, SpeculationParams
 
 from tests.unit.router.rounds.test_draft_recovery import play
 from tests.unit.router.rounds.test_rounds import played
@@ -23,15 +23,16 @@ def limited(model_id, max_k, fallback=""):
 @pytest.mark.parametrize(
     ("mode", "k", "fields", "expected"),
     [
-        ("AUTO", None, {}, (4, "")),
-        ("AUTO", 9, {"drafter": "auto"}, (4, "auto")),
-        ("AUTO", 2, {"drafter": HEAD}, (2, None)),
-        ("AUTO", None, {"drafter": "ngram"}, (0, "ngram")),
-        ("AUTO", 0, {}, (0, None)),
-        ("OFF", None, {"drafter": HEAD}, (0, None)),
-        ("FIXED", 3, {}, (3, None)),
-        ("FIXED", 3, {"prediction": (1, 2)}, (3, "")),
-        ("FIXED", 3, {"sampling": SamplingParams(min_tokens=2)}, (3, None)),
+        ("AUTO", None, {}, (4, "", MAX_DRAFT_TOKENS)),
+        ("AUTO", 9, {"drafter": "auto"}, (4, "auto", 0)),
+        ("AUTO", 2, {"drafter": HEAD}, (2, None, 0)),
+        ("AUTO", None, {"drafter": HEAD}, (4, None, 0)),
+        ("AUTO", None, {"drafter": "ngram"}, (0, "ngram", 0)),
+        ("AUTO", 0, {}, (0, None, 0)),
+        ("OFF", None, {"drafter": HEAD}, (0, None, 0)),
+        ("FIXED", 3, {}, (3, None, 0)),
+        ("FIXED", 3, {"prediction": (1, 2)}, (3, "", 0)),
+        ("FIXED", 3, {"sampling": SamplingParams(min_tokens=2)}, (3, None, 0)),
     ],
 )
 def test_the_request_selects_the_sources(mode, k, fields, expected):

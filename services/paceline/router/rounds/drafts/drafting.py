@@ -23,6 +23,7 @@ from paceline.speculation.controller import Mode, ModeController
 from paceline.speculation.steering import LOOKUP_MODELS
 from paceline.types.messages import (
     HEAD,
+    NGRAM,
     STILL_HELD,
     DraftResult,
     DraftTask,
@@ -33,6 +34,7 @@ from paceline.types.messages import (
 from paceline.types.requests import Committed
 from paceline.types.workers import DrafterInfo
 
+_OWN_DRAFTERS = HEAD, NGRAM
 _PLAIN = Mode.PLAIN  # looking up an enum's member costs as much as a call
 
 
@@ -169,9 +171,12 @@ class DraftCoordinator:
         """Learn from a committed round. ``tree_lease`` is set if its drafts came from a tree."""
         verdict = committed.verdict
         if session.head is not None and session.rounds_on_verifier > 1:
-            is_heads_turn = verdict.drafter == HEAD or not verdict.verify_len  # the largest batches get no drafts
-            if is_heads_turn:
-                session.head.observe(verdict.accepted)
+            if not verdict.verify_len:  # the largest batches get no drafts
+                session.head.observe(0)
+            elif verdict.drafter in _OWN_DRAFTERS:
+                if len(verdict.tokens) == verdict.accepted:  # the step goes on in the next round
+                    return
+                session.head.observe(session.stats.per_round_accepted[-1])
         slot = session.slot
         if session.pricing is None or not session.is_auto or not (slot.is_scored or slot.ahead_since_round):
             return

@@ -5,13 +5,16 @@ requested drafter      head   remote drafter
 none, with a fixed K   yes    none, since every round would wait for it; the default if there is a prediction
 none or `auto`         yes    as requested
 any other              no     as requested
+
+Without a K or a named drafter, the verifier also continues the head's drafts with a lookup.
 """
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.steering import Scope, Steering
-from paceline.types.messages import HEAD
+from paceline.types.messages import HEAD, NGRAM
 from paceline.types.params import SpeculationMode
 from paceline.types.workers import AUTO, VerifierInfo
 
@@ -19,6 +22,7 @@ from paceline.types.workers import AUTO, VerifierInfo
 class DraftSources(NamedTuple):
     max_head_drafts: int
     remote_drafter: str | None  # empty selects the draft worker's default
+    max_lookup_drafts: int = 0
 
 
 def draft_sources(
@@ -36,4 +40,7 @@ def draft_sources(
     max_drafts = min(limits.max_k, verifier.max_draft_tokens, requested_k or limits.max_k)
     if max_drafts and mode is SpeculationMode.FIXED and not spec.drafter and not spec.prediction:
         remote = None
-    return DraftSources(max_drafts, limits.fallback or remote)
+    max_lookups = 0
+    if max_drafts and requested_k is None and spec.drafter in {"", AUTO}:
+        max_lookups = steering.limits(replace(scope, drafter=NGRAM), with_lookups=False).max_k
+    return DraftSources(max_drafts, limits.fallback or remote, max_lookups)

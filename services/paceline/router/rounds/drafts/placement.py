@@ -167,9 +167,10 @@ class DraftPlacement:
         self._limit_head(session)
 
     def _limit_head(self, session: Session) -> None:
-        max_drafts = self._sources(session).max_head_drafts
-        if max_drafts != session.max_head_drafts:
-            session.limit_head(max_drafts, self._head_acceptance[self._state.model_of(session).head])
+        max_drafts, _, max_lookups = self._sources(session)
+        max_lookups = min(max_lookups, self._state.policy.max_lookup_tokens)
+        if (max_drafts, max_lookups) != (session.max_head_drafts, session.max_lookup_drafts):
+            session.limit_head(max_drafts, max_lookups, self._head_acceptance[self._state.model_of(session).head])
 
     def _select_drafter(self, session: Session, name: str, now: float) -> tuple[KnownDraftWorker, DrafterInfo] | None:
         deprioritised = self._steering.deprioritised(session.session_id)

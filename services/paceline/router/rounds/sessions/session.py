@@ -146,6 +146,7 @@ class Session:
         self.remote_drafter: str | None = None
         self.pricing: RequestPricing | None = None  # set once it has a drafter
         self.max_head_drafts = 0
+        self.max_lookup_drafts = 0  # that its verifier may add to the head's
         self.head: HeadAcceptance | None = None  # set while the head may draft
         self.prediction_watch = PredictionWatch(spec.prediction) if spec.prediction else None
 
@@ -236,9 +237,10 @@ class Session:
         if self.pricing is None or self.pricing.stats is not stats:
             self.pricing = RequestPricing(stats)
 
-    def limit_head(self, max_drafts: int, shared_acceptance: Ema) -> None:
+    def limit_head(self, max_drafts: int, max_lookup_drafts: int, shared_acceptance: Ema) -> None:
         self.head = HeadAcceptance(shared_acceptance) if max_drafts else None
         self.max_head_drafts = max_drafts
+        self.max_lookup_drafts = max_lookup_drafts
         self.credit.renew_at_once()  # the limit travels with the credit
 
     # Rounds -------------------------------------------------------------------------------------------------------

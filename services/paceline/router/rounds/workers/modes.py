@@ -10,7 +10,7 @@ from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.controller import Measurement, Mode
 from paceline.speculation.mode_choice import ModeChoice
-from paceline.types.messages import StepReport, Verdict, VerifyResult
+from paceline.types.messages import NGRAM, StepReport, Verdict, VerifyResult
 from paceline.types.workers import DrafterInfo
 
 _MIN_STEP_S = 1e-6  # the reports of several steps can arrive together
@@ -85,6 +85,7 @@ class VerifierModes:
             and session.verifier is not None
             and session.verifier.epoch == result.fence.lease_epoch
             and isinstance(result.outcome, Verdict)
+            and result.outcome.drafter != NGRAM  # its session's second round in this step
         ]
         rounds = _DecodedRounds(stepped, now, self._prefill_s)
         prefill_s = rounds.draft_prefill_s
