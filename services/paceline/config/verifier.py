@@ -79,8 +79,8 @@ class VllmConfig(StrictConfig):
     """Maximum number of tokens that a head drafts per round. Steps can always verify as many, from any drafter."""
     max_lookup_tokens: int | None = Field(None, ge=0, le=64)
     """Maximum number of draft tokens per round, if that is more than `num_speculative_tokens`. By default, `serve` and
-    pods take as many up to 31 as memory allows. Otherwise it is 31, or 0 for a model with recurrent layers, where each
-    request reserves a state for each token."""
+    pods take as many up to 31 as memory allows, or up to 15 for a model with recurrent layers, where each request
+    reserves a state for each token. Otherwise it is 31, or 0 for such a model."""
     max_padded_rows: int | None = Field(None, ge=0)
     """Pad a step's drafts to one length, which full CUDA graphs need, only if that makes at most this many rows. By
     default, a step is padded if a full graph can take it and that is expected to be faster."""

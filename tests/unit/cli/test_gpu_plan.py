@@ -360,12 +360,17 @@ def test_every_request_reserves_a_recurrent_state_for_each_draft_token(
 
 @pytest.mark.parametrize(
     ("gib", "args", "config", "length"),
-    [(80, "", {}, None), (24, "", {}, 7), (80, "--max-num-seqs=8", HYBRID, 31), (80, "--max-num-seqs=32", HYBRID, 7)],
+    [(80, "", {}, None), (24, "", {}, 7), (80, "--max-num-seqs=8", HYBRID, 15), (80, "--max-num-seqs=32", HYBRID, 7)],
 )
 def test_lookups_are_as_long_as_spare_memory_allows(machine, gib, args, config, length):
     machine.has(gib).plan("8B", f"--draft-model none -- {args}", **config)
     assert machine.engine.vllm.max_lookup_tokens == length
     assert ("max_lookup_tokens changes that" in machine.told) == (length not in {None, 31})
+
+
+def test_long_lookups_are_charged_for_all_the_rows_of_a_large_step(machine):
+    machine.has(80).plan("32B", "--draft-model none")
+    assert (machine.context, machine.engine.vllm.max_lookup_tokens) == (40960, 15)
 
 
 def test_recurrent_states_limit_the_batch(machine):

@@ -10,14 +10,15 @@ from dataclasses import dataclass
 
 from paceline.engine.kv_cache.capacity import MAX_TOKENS, format_bytes
 from paceline.local.gpu.inventory import Gpu
-from paceline.local.gpu.model_size import STEP_TOKENS, ModelSize
+from paceline.local.gpu.model_size import ModelSize
 from paceline.types.errors import Described, InvalidRequest
 
 MIN_CONTEXT = 2048  # a shorter one must be asked for
 DRAFT_PROCESS_BYTES = 1536 << 20  # a CUDA context, graphs and activations
 _VERIFIER_PROCESS_BYTES = 1152 << 20  # a CUDA context and graphs
 _CUDA_CONTEXT_BYTES = 512 << 20  # vLLM's share comes on top of this
-_BYTES_PER_LOGIT = 6  # the model's, and a float32 copy
+_BYTES_PER_LOGIT = 2
+_MAX_FLOAT32_LOGITS = 2**28  # of vLLM's copy, which it makes in chunks
 _SAMPLER_BYTES_PER_LOGIT = 35  # top-p sorts each row of a pass
 _SAMPLER_PASS_LOGITS = 2**25  # ``device_sampler.MAX_PASS_LOGITS``, whose module loads torch
 _ACTIVATION_BYTES_PER_VALUE = 40  # of a hidden state, mostly for the wider MLP
@@ -199,10 +200,11 @@ def _state_bytes(demand: Demand, requests: int) -> int:
 def _workspace_bytes(demand: Demand, requests: int) -> int:
     """Return what the largest step needs, with vLLM's margin."""
     target = demand.target
-    rows = min(STEP_TOKENS, requests * (demand.num_draft_tokens + 1))
+    rows = min(target.step_tokens, requests * (demand.num_draft_tokens + 1))  # vLLM's warm-up verifies so many
     logits = rows * target.vocab_size
-    sampler = logits * _BYTES_PER_LOGIT + min(logits, _SAMPLER_PASS_LOGITS) * _SAMPLER_BYTES_PER_LOGIT
-    peak = max(sampler, STEP_TOKENS * target.hidden_size * _ACTIVATION_BYTES_PER_VALUE)
+    sampler = logits * _BYTES_PER_LOGIT + 4 * min(logits, _MAX_FLOAT32_LOGITS)
+    sampler += min(logits, _SAMPLER_PASS_LOGITS) * _SAMPLER_BYTES_PER_LOGIT
+    peak = max(sampler, target.step_tokens * target.hidden_size * _ACTIVATION_BYTES_PER_VALUE)
     return peak + max(_MIN_MARGIN_BYTES, int(_MARGIN_FRACTION * peak))
 
 

@@ -24,6 +24,7 @@ Checkpoints = Mapping[str, Checkpoint]  # by the name in the configuration; fake
 _HYBRID_DRAFT_TOKENS = 3
 _LOOKUP_KEY = "engine.vllm.max_lookup_tokens"
 _LOOKUP_LENGTHS = (LOOKUP_TOKENS, 15, 7)
+_HYBRID_LOOKUP_LENGTHS = (15, 7)  # with more, every step would lose the fused kernel of Gated DeltaNet layers
 _KEPT_CONTEXT = 0.95  # the share that long lookups must leave
 _HYBRID_REQUESTS = 64  # in a step; a larger batch could not verify long lookups anyway
 _HYBRID_WORKSPACE_SHARE = 0.5  # of what the weights leave
@@ -82,7 +83,8 @@ def plan_gpus(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu], *, is
     shortest = plan_with(0)
     if shortest.division is None:
         return make_plan(spec)
-    for length in () if is_tight else _LOOKUP_LENGTHS:
+    lengths = _HYBRID_LOOKUP_LENGTHS if is_hybrid else _LOOKUP_LENGTHS
+    for length in () if is_tight else lengths:
         with suppress(DoesNotFit):
             if _keeps_capacity((plan := plan_with(length)).division, shortest.division, is_hybrid=is_hybrid):
                 return plan
