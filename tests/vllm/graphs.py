@@ -1,6 +1,7 @@
 """vLLM's own CUDA graph dispatcher, with the default sizes of an H100 and nothing captured."""
 
 import copy
+from unittest import mock
 
 import torch
 from vllm.config import CompilationConfig, CUDAGraphMode
@@ -22,6 +23,15 @@ def head_dispatchers(speculator, batch_sizes):
     speculator.vllm_config = _on_h100(speculator.vllm_config, batch_sizes)
     speculator.init_cudagraph_manager(CUDAGraphMode.NONE)
     return [_as_if_captured(value) for value in vars(speculator).values() if isinstance(value, CudaGraphManager)]
+
+
+def captured_head_lengths(speculator, batch_sizes):
+    """Return the lengths for which a head that drafts token by token would capture graphs with FlashAttention."""
+    [manager] = (one for one in head_dispatchers(speculator, batch_sizes) if one.decode_query_len == 1)
+    on_gpu = {"decode_cudagraph_manager": manager, "supports_decode_metadata_update": True}
+    with mock.patch.dict(vars(speculator), on_gpu), mock.patch.object(CudaGraphManager, "capture"):
+        speculator.capture()
+    return {graph.num_speculative_tokens for graphs in manager._capture_descs.values() for graph in graphs}
 
 
 def _on_h100(vllm_config, batch_sizes):

@@ -11,7 +11,7 @@ from paceline.vllm_adapter.widths import captured_batch_sizes
 from bench.vllm_engine.agents.device import as_characters, look_up
 from tests.contract.harness import CONTEXT, MAX_STEPS, STEP_TOKENS, Harness, params, random_prompt
 from tests.vllm.async_suite import offer, send_tree
-from tests.vllm.graphs import gets_full_graph, head_dispatchers
+from tests.vllm.graphs import captured_head_lengths, gets_full_graph, head_dispatchers
 from tests.vllm.head_kit import save_dspark, save_eagle3, save_mtp
 from tests.vllm.kit import K, load_here, verifier_config
 
@@ -198,3 +198,14 @@ def test_the_heads_own_steps_get_full_graphs_under_the_width_schedule(target):
         assert min(dispatcher.decode_max_reqs) >= 1
         for num_requests in (1, min(schedule[0][1], 2 * STEP_TOKENS // (LONG + 1))):
             assert gets_full_graph(dispatcher, [dispatcher.decode_query_len] * num_requests)
+
+
+def test_a_head_captures_no_graphs_for_the_lengths_of_lookups(target):
+    core = target[1].engine.core
+    spec = core.vllm_config.speculative_config
+    if spec.speculator_config.parallel_drafting:
+        pytest.skip("a block head has a configuration of its own")
+    (speculator,) = core.model_executor.collective_rpc(lambda worker: worker.model_runner.speculator)
+    lengths = captured_head_lengths(speculator, captured_batch_sizes(spec.num_speculative_tokens_per_batch_size))
+    assert lengths == set(target[1].engine.widths.head_depths) - {1}
+    assert max(lengths) == K < spec.num_speculative_tokens

@@ -64,7 +64,7 @@ INTERNALS = {
     "v1.worker.gpu.input_batch:InputBatch": """
         cu_num_logits_np idx_mapping_np num_computed_prefill_tokens_np num_reqs num_scheduled_tokens num_tokens
         prefill_len_np query_start_loc_np req_ids""",
-    "v1.worker.gpu.cudagraph_utils:CudaGraphManager": "_decode_descs",
+    "v1.worker.gpu.cudagraph_utils:CudaGraphManager": "_decode_descs vllm_config",
     "v1.worker.gpu.cudagraph_utils:BatchExecutionDescriptor": "cg_mode num_reqs",
     # Sampling and speculation.
     "sampling_params:SamplingParams": "extra_args for_sampler_warmup",
@@ -75,6 +75,7 @@ INTERNALS = {
     "v1.worker.gpu.sample.logits_processor.interface:LogitsProcRequestState": "max_num_reqs prompt_len vocab_size",
     "v1.worker.gpu.spec_decode.speculator:BaseSpeculator": """
         add_request capture init_cudagraph_manager on_requests_finished propose shutdown""",
+    "v1.worker.gpu.spec_decode.autoregressive.speculator:AutoRegressiveSpeculator": "decode_cudagraph_manager",
     "v1.worker.gpu.spec_decode.speculator_config:SpeculatorConfig": """
         apply_options configure parallel_drafting speculator_class supported_options uses_aux_hidden_states""",
     # Cache tiers.

@@ -26,7 +26,7 @@ from paceline.engine.round_engine import (
     SelectDrafts,
 )
 from paceline.engine.round_requests import CompileGrammar
-from paceline.speculation.step_shape import LookupOffer, StepPrices, StepProfile, StepShape
+from paceline.speculation.step_shape import StepPrices, StepProfile, StepShape
 from paceline.vllm_adapter.batch import Entry, VllmBatch
 from paceline.vllm_adapter.drafts import DraftPlan
 from paceline.vllm_adapter.images import VllmImages
@@ -244,7 +244,10 @@ class VllmEngine:
         return plan
 
     def _head_depth(self, entries: Sequence[Entry], drafts: DraftPlan) -> int:
-        """Return how many tokens the head drafts after this step, for the next."""
+        """Return how many tokens the head drafts after this step, for the next.
+
+        Lookups that continue them are left out. Their rates at one depth make a shorter head look better than it is.
+        """
         depths = self.widths.head_depths
         users = [entry for entry in entries if entry.grant.max_head_drafts] if depths else []
         if not users:
@@ -254,9 +257,7 @@ class VllmEngine:
         depths = [depth for depth in depths if depth in captured] or depths
         usage = (len(users) - drafts.num_copying) / len(entries)
         allowed = [depth for depth in depths if depth >= required] or depths[-1:]
-        share = sum(bool(entry.grant.max_lookup_drafts) for entry in users) / len(users)
-        lookups = LookupOffer(share, drafts.lookup_survival, captured or [self.max_draft_tokens])
-        return self.prices.head_depth(allowed, drafts.head_survival, len(entries), usage, lookups)
+        return self.prices.head_depth(allowed, drafts.head_survival, len(entries), usage)
 
     def _set_widths(
         self,

@@ -40,8 +40,8 @@ from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments, head
 from paceline.vllm_adapter.block_hashes import remember_block_hashes
-from paceline.vllm_adapter.block_heads import restore_batch_size
 from paceline.vllm_adapter.engine import VllmEngine
+from paceline.vllm_adapter.head_length import restore_batch_size
 from paceline.vllm_adapter.images import enable_images
 from paceline.vllm_adapter.kv_blocks import VllmBlockCache
 from paceline.vllm_adapter.missing_settings import as_mapping, with_missing_settings

@@ -20,7 +20,7 @@ else:
 from vllm.utils.torch_utils import async_tensor_h2d
 from vllm.v1.outputs import AsyncModelRunnerOutput
 
-from paceline.vllm_adapter.block_heads import block_speculator
+from paceline.vllm_adapter.head_length import block_speculator, capture_only_own_lengths
 from paceline.vllm_adapter.logits_processor import AgreementProcessor
 from paceline.vllm_adapter.non_finite import CheckedOutput, check_logits
 from paceline.vllm_adapter.page_copies import CopierState, PageCopier, PageLayout, Transfer
@@ -39,6 +39,8 @@ class VerifierWorker(PlatformWorker):
         runner = self.model_runner
         if runner.speculative_config.speculator_config.parallel_drafting:
             runner.speculator = block_speculator(runner)
+        elif hasattr(runner.speculator, "decode_cudagraph_manager"):
+            capture_only_own_lengths(runner.speculator)
         super().load_model(**options)
         check_logits(runner)
 

@@ -1,7 +1,7 @@
-"""Keeps a head that drafts a whole block at once to its own length, while steps verify longer lookups.
+"""Keeps a head to its own length, while steps verify longer lookups. vLLM has one length for both.
 
-vLLM has one length for both. A head that drafts token by token can stop early, but one such as DFlash would attend to
-a longer block than it was trained on.
+A head that drafts a whole block at once, such as DFlash, would attend to a longer block than it was trained on. One
+that drafts token by token can stop early, but would capture a graph for every width.
 """
 
 import copy
@@ -20,6 +20,24 @@ def restore_batch_size(config: VllmConfig, max_requests: int) -> None:
     scheduler = config.scheduler_config
     block_tokens = config.additional_config[HEAD_DEPTH_KEY] + 1
     scheduler.max_num_active_seqs = max(1, min(max_requests, scheduler.max_num_batched_tokens // block_tokens))
+
+
+def capture_only_own_lengths(speculator: Any) -> None:
+    """For a head that drafts token by token. vLLM unrolls its steps into one graph for each length in the schedule."""
+    capture = speculator.capture
+
+    def capture_own_lengths() -> None:
+        manager = speculator.decode_cudagraph_manager
+        config = manager.vllm_config = copy.copy(manager.vllm_config)
+        spec = config.speculative_config = copy.copy(config.speculative_config)
+        depth = max(2, config.additional_config[HEAD_DEPTH_KEY])  # vLLM expects at least one graph
+        schedule = spec.num_speculative_tokens_per_batch_size
+        spec.num_speculative_tokens_per_batch_size = [
+            (first, last, min(width, depth)) for first, last, width in schedule
+        ]
+        capture()
+
+    speculator.capture = capture_own_lengths
 
 
 def block_speculator(runner: Any) -> Any:
