@@ -1,15 +1,19 @@
 """A *head* is a drafter inside the verifier's engine. Its drafts need no wait, so remote drafts must beat them."""
 
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from operator import mul
 
 from paceline.speculation.pricing import FREE
 from paceline.types.moving_average import Ema
+from paceline.types.params import MAX_DRAFT_TOKENS
 
 INITIAL_ACCEPTED = 1.0  # tokens per round
 SESSION_SMOOTHING, SHARED_SMOOTHING = 0.1, 0.01
 PRIOR_RATE = 0.7
 PRIOR_TOKENS = 8.0
 STEP_DECAY = 0.995  # of all counts, so that a proposer that is no longer verified is tried again
+_SPANS = [range(start, end) for start, end in pairwise((0, 1, 3, 7, 15, MAX_DRAFT_TOKENS + 1))]  # of positions
 
 
 def shared_acceptance() -> Ema:
@@ -41,27 +45,33 @@ class HeadAcceptance:
 
 
 class DraftRates:
-    """How often a proposer's first draft is accepted, and how often a later one, over all requests."""
+    """How often a proposer's draft is accepted after all before it were, over all requests.
+
+    The rate is learned for each doubling of the position, since a run that has lasted tends to go on.
+    """
 
     def __init__(self) -> None:
-        self._first_accepted = self._first_seen = 0.0
-        self._later_accepted = self._later_seen = 0.0
+        self._accepted = [0.0] * len(_SPANS)
+        self._seen = [0.0] * len(_SPANS)
 
     def observe(self, num_verified: int, num_accepted: int) -> None:
-        self._first_seen += 1
-        if num_accepted:
-            self._first_accepted += 1
-            self._later_accepted += num_accepted - 1
-            self._later_seen += num_accepted - (num_accepted == num_verified)
+        for index, span in enumerate(_SPANS):
+            if num_accepted < span.stop:
+                self._accepted[index] += num_accepted - span.start
+                self._seen[index] += num_accepted - span.start + (num_accepted < num_verified)
+                return
+            self._accepted[index] += len(span)
+            self._seen[index] += len(span)
 
     def end_step(self) -> None:
-        self._first_accepted *= STEP_DECAY
-        self._first_seen *= STEP_DECAY
-        self._later_accepted *= STEP_DECAY
-        self._later_seen *= STEP_DECAY
+        self._accepted = [STEP_DECAY * count for count in self._accepted]
+        self._seen = [STEP_DECAY * count for count in self._seen]
 
     def survival(self, depth: int) -> tuple[float, ...]:
         """Return each draft's chance to be accepted with all before it."""
-        first = (self._first_accepted + PRIOR_TOKENS * PRIOR_RATE) / (self._first_seen + PRIOR_TOKENS)
-        later = (self._later_accepted + PRIOR_TOKENS * first) / (self._later_seen + PRIOR_TOKENS)
-        return tuple([first * later**position for position in range(depth)])
+        rates: list[float] = []
+        rate = PRIOR_RATE
+        for span, accepted, seen in zip(_SPANS, self._accepted, self._seen, strict=True):
+            rate = (accepted + PRIOR_TOKENS * rate) / (seen + PRIOR_TOKENS)
+            rates += [rate] * len(span)
+        return tuple(accumulate(rates[:depth], mul))

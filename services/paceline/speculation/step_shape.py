@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from paceline.speculation.cost import CostCurve
 from paceline.types.moving_average import Ema
@@ -20,6 +19,8 @@ from paceline.types.params import MAX_DRAFT_TOKENS
 EXTRA_WEIGHT = 0.1  # of the latest step
 SLOPE_DECAY = 0.995  # per step
 SLOPE_PRIOR = 50.0  # squared changes of width, for which the profile's own slope counts
+OFFSET_WEIGHT = 0.05  # of the latest change of width
+OFFSET_DECAY = 0.999  # per step, so that a width that seemed slow is tried again
 MAX_SLOWDOWN = 2.0  # a step that took longer than this multiple of its estimate was stalled
 
 
@@ -28,17 +29,6 @@ class RowOffer(NamedTuple):
 
     num_tokens: int
     survival: tuple[float, ...] = ()  # each one's chance to be accepted with all before it; empty if they are required
-
-
-class LookupOffer(NamedTuple):
-    """The lookups that may continue a head's drafts."""
-
-    share: float = 0.0  # of the requests that take them
-    survival: Sequence[float] = ()  # once all of the head's drafts are accepted
-    widths: Sequence[int] = ()  # that a step may have
-
-
-NO_LOOKUPS = LookupOffer()
 
 
 class StepProfile(NamedTuple):
@@ -54,12 +44,17 @@ class StepShape(NamedTuple):
     num_rows: int  # with those of the requests that fill the graph
     is_ragged: bool
 
+    @property
+    def width(self) -> float:
+        return min(self.num_rows / self.num_requests - 1, MAX_DRAFT_TOKENS)
+
 
 class StepPrices:
     """A step's time is its profile's, plus the time of long contexts, which is learned while serving.
 
     That time is mostly spent reading the KV cache, whatever the width. What a wider step adds to it is learned from
-    consecutive steps that differ only in width.
+    consecutive steps that differ only in width: a common slope, and an offset for each captured width, since an
+    attention kernel may change its method at some width.
     """
 
     def __init__(self, profile: StepProfile) -> None:
@@ -68,49 +63,30 @@ class StepPrices:
         self._extra_s = Ema(EXTRA_WEIGHT, 0.0)
         self._products = 0.0  # of changes in width and in time
         self._squares = 0.0  # of changes in width
-        self._previous = 0, 0.0, 0.0  # a step's requests, mean width and unexplained time
+        self._offsets_s: dict[float, float] = {}  # by width
+        self._previous = StepShape(0, 0, is_ragged=True), 0.0  # with the time that the profile does not explain
 
     def observe(self, shape: StepShape, head_depth: int, seconds: float) -> None:
         """Record a step without prefills, which followed a head's drafts of this depth."""
         if not self.profile.points:
             return
-        width = shape.num_rows / shape.num_requests - 1
         known_s = self._curve.seconds(shape.num_rows) + self._head_s(head_depth) + self._ragged_s(shape.is_ragged)
-        expected_s = known_s + self._extra_s.get(0.0) + self._width_s * width
-        rest_s = min(seconds, MAX_SLOWDOWN * expected_s) - known_s
-        last_requests, last_width, last_rest_s = self._previous
-        if last_requests == shape.num_requests:
-            self._products = SLOPE_DECAY * self._products + (width - last_width) * (rest_s - last_rest_s)
-            self._squares = SLOPE_DECAY * self._squares + (width - last_width) ** 2
-        self._previous = shape.num_requests, width, rest_s
-        self._extra_s.add(rest_s - self._width_s * width)
+        rest_s = min(seconds, MAX_SLOWDOWN * (known_s + self._extra_s.get(0.0) + self._wider_s(shape))) - known_s
+        (last, last_rest_s), self._previous = self._previous, (shape, rest_s)
+        if last.num_requests == shape.num_requests:
+            self._learn_widths(last, shape, rest_s - last_rest_s)
+        self._extra_s.add(rest_s - self._wider_s(shape))
 
     def seconds(self, shape: StepShape, head_depth: int) -> float:
         """Estimate the time from one step's tokens to the next's."""
-        width = min(shape.num_rows / shape.num_requests - 1, MAX_DRAFT_TOKENS)
-        step_s = max(self._shortest_s, self._curve.seconds(shape.num_rows) + self._learned_s(width))
-        return step_s + self._head_s(head_depth) + self._ragged_s(shape.is_ragged)
+        return self._target_s(shape) + self._head_s(head_depth) + self._ragged_s(shape.is_ragged)
 
-    def head_depth(
-        self,
-        depths: Sequence[int],
-        survival: Sequence[float],
-        num_requests: int,
-        usage: float,
-        lookups: LookupOffer = NO_LOOKUPS,
-    ) -> int:
+    def head_depth(self, depths: Sequence[int], survival: Sequence[float], num_requests: int, usage: float) -> int:
         """Choose among ascending depths, if this share of the requests is expected to verify the head's drafts."""
-        widths = {*depths, *(lookups.widths if lookups.share else ())}
-        steps_s = {width: self._step_s(num_requests, num_requests * (width + 1)) for width in widths}
 
         def tokens_per_s(depth: int) -> float:
-            tokens, head_s = 1 + sum(survival[:depth]), self._head_s(depth) / max(usage, 1e-3)
-            reach = lookups.share * survival[depth - 1]
-            return max(
-                (tokens + reach * sum(lookups.survival[: width - depth])) / (step_s + head_s)
-                for width, step_s in steps_s.items()
-                if width >= depth
-            )
+            step_s = self._step_s(num_requests, num_requests * (depth + 1))
+            return (1 + sum(survival[:depth])) / (step_s + self._head_s(depth) / max(usage, 1e-3))
 
         return max(depths, key=tokens_per_s)
 
@@ -152,7 +128,8 @@ class StepPrices:
         repeats = weights[order // longest]
         rows = num_certain + np.concatenate(([0], repeats.cumsum()))
         tokens = num_certain + np.concatenate(([0.0], (chances * repeats).cumsum()))
-        steps_s = np.interp(rows, *self._curve.points(rows[-1])) + self._learned_s(rows / num_requests - 1)
+        learned_s = self._extra_s.get(0.0) + self._width_s * (rows / num_requests - 1)
+        steps_s = np.interp(rows, *self._curve.points(rows[-1])) + learned_s
         rates = tokens / (np.maximum(steps_s, self._shortest_s) + head_s + self._ragged_s(is_ragged=bool(captured)))
         num_taken = int(rates.argmax())
         if best_width is not None and rates[num_taken] <= best_rate:
@@ -161,11 +138,26 @@ class StepPrices:
         by_offer = dict(zip(counts, lengths.tolist(), strict=True))
         return [by_offer[offer] for offer in offers]
 
-    def _step_s(self, num_requests: int, num_rows: int) -> float:
-        return max(self._shortest_s, self._curve.seconds(num_rows) + self._learned_s(num_rows / num_requests - 1))
+    def _learn_widths(self, earlier: StepShape, later: StepShape, longer_s: float) -> None:
+        self._offsets_s = {width: OFFSET_DECAY * offset_s for width, offset_s in self._offsets_s.items()}
+        if earlier.num_rows != later.num_rows and not (earlier.is_ragged or later.is_ragged):
+            error_s = longer_s - self._wider_s(later) + self._wider_s(earlier)
+            for shape, sign in ((later, 1), (earlier, -1)):
+                self._offsets_s[shape.width] = self._offsets_s.get(shape.width, 0.0) + sign * OFFSET_WEIGHT * error_s
+        change = later.width - earlier.width
+        self._products = SLOPE_DECAY * self._products + change * longer_s
+        self._squares = SLOPE_DECAY * self._squares + change**2
 
-    def _learned_s[Width: (float, NDArray[np.float64])](self, mean_width: Width) -> Width:
-        return self._extra_s.get(0.0) + self._width_s * mean_width
+    def _wider_s(self, shape: StepShape) -> float:
+        return self._width_s * shape.width + (0.0 if shape.is_ragged else self._offsets_s.get(shape.width, 0.0))
+
+    def _step_s(self, num_requests: int, num_rows: int) -> float:
+        return self._target_s(StepShape(num_requests, num_rows, is_ragged=False))
+
+    def _target_s(self, shape: StepShape) -> float:
+        return max(
+            self._shortest_s, self._curve.seconds(shape.num_rows) + self._extra_s.get(0.0) + self._wider_s(shape)
+        )
 
     def _head_s(self, depth: int) -> float:
         """The head always runs once, for its KV cache. It reads long contexts too."""

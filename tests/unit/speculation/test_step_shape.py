@@ -71,6 +71,25 @@ def test_long_contexts_make_rows_cheaper_unless_each_row_pays_for_them(width_s, 
     assert learned.widths(offers, WIDTHS)[0] == width
 
 
+def test_a_cost_that_begins_at_one_width_is_not_spread_over_the_others():
+    """Above seven drafts, Triton's attention no longer splits a long context among multiprocessors."""
+    learned, rng = prices(), random.Random(0)
+    for _ in range(1500):
+        width = rng.choice(WIDTHS[1:])
+        learned.observe(StepShape(1, width + 1, is_ragged=False), 1, 0.01 + 0.004 * (width > 7))
+    estimates = [learned.seconds(StepShape(1, width + 1, is_ragged=False), 1) for width in (1, 7, 15, 31)]
+    assert estimates == pytest.approx([0.01, 0.01, 0.014, 0.014], rel=0.02)
+    assert [learned.widths([offer(31, rate)], WIDTHS)[0] for rate in (0.8, 0.95)] == [7, 31]
+
+
+def test_a_run_that_has_lasted_is_expected_to_go_on():
+    rates = DraftRates()
+    for num_accepted in (0, 1, 2, 24) * 200:
+        rates.observe(24, num_accepted)
+    survival = rates.survival(24)
+    assert (survival[0], survival[23]) == pytest.approx((0.75, 0.25), abs=0.03)
+
+
 def test_a_heads_rates_are_learned_and_fade_when_it_is_not_verified():
     rates, rng = DraftRates(), random.Random(0)
     for _ in range(4000):
