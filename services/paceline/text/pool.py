@@ -10,6 +10,7 @@ import multiprocessing
 import subprocess
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from functools import lru_cache, partial
@@ -20,6 +21,7 @@ from paceline.runtime.programs.interpreter import module_command
 from paceline.runtime.threads.shares import FairExecutor
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
+from paceline.types.draft_tree import TOKEN_BYTES
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Preformatted, Unavailable, Unsupported
 from paceline.types.images import MAX_FILE_PIXELS, Pixels, SourceImage
 
@@ -28,6 +30,8 @@ MAX_JOBS = 256  # queued or running
 JOB_TIMEOUT_S = 30.0
 MAX_CODECS = 8  # per process; a process that has loaded more is replaced
 SMALL_IMAGE_PIXELS = 2048 * 2048  # larger images share MAX_FILE_PIXELS, since decoders take about 8 bytes for each
+MAX_NEWS = 64  # jobs whose new tokens wait for an idle process
+MAX_NEWS_BYTES = 1 << 20  # of one job
 INLINE_CHARACTERS = 4096  # 1 to 5 ms of encoding, which is less than a round
 INLINE_CACHE_SIZE = 16  # cached results of inline encoding
 
@@ -111,10 +115,19 @@ class TextPool:
     async def _encode_in_process(
         self, codec: TextCodec, texts: RequestTexts, context_length: int, tenant: str
     ) -> tuple[list[int], Sequence[int]]:
-        lengths, payload = await self._run_shared(
-            tenant, (codec, texts, context_length), lambda process: process.encode(codec, texts, context_length)
-        )
-        return lengths, memoryview(payload).cast("I")
+        work = partial(self._encode_on, codec, texts, context_length)
+        lengths, payload = await self._run_shared(tenant, (codec, texts, context_length), work)
+        return lengths, memoryview(payload).cast("I")[: sum(lengths)]
+
+    def _encode_on(self, codec: TextCodec, texts: RequestTexts, context_length: int, process: _Process) -> Any:
+        """Called on an executor thread."""
+        result, payload = process.encode(codec, texts, context_length)
+        news = payload[TOKEN_BYTES * sum(result[1]) :] if payload else b""
+        if 0 < len(news) <= MAX_NEWS_BYTES:
+            for other in tuple(self._processes):
+                if other is not process:
+                    other.news.append(news)
+        return result, payload
 
     async def _run_shared(self, tenant: str, key: object, work: Callable[[_Process], Any], weight: int = 0) -> Any:
         if (job := self._jobs.get((tenant, key))) is None:
@@ -196,6 +209,7 @@ class _Process:
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[child_end.fileno()])  # noqa: S603
         self._codecs: list[TextCodec] = []
         self.interrupted = False
+        self.news: deque[bytes] = deque(maxlen=MAX_NEWS)  # for its token cache; any thread may append
 
     @property
     def alive(self) -> bool:
@@ -209,7 +223,8 @@ class _Process:
         if codec not in self._codecs:
             self._codecs.append(codec)
             self.call("load_codec", len(self._codecs) - 1, list(codec.files), payloads=tuple(codec.files.values()))
-        return self.call("encode", self._codecs.index(codec), texts, context_length)
+        news = b"".join([self.news.popleft() for _ in range(len(self.news))])
+        return self.call("encode", self._codecs.index(codec), texts, context_length, payloads=(news,))
 
     def call(self, job: str, *arguments: object, payloads: tuple[bytes | bytearray | memoryview, ...] = ()) -> Any:
         for part in (json.dumps([job, arguments], default=_fields).encode(), *payloads):

@@ -41,7 +41,11 @@ class Jobs:
         self._codecs[codec_id] = TextCodec({name: self._connection.recv_bytes() for name in names})
 
     def encode(self, codec_id: int, texts: Mapping[str, Any], context_length: int) -> list[int]:
-        """Return the lengths of the parts of ``EncodedTexts``, and of each word. Their tokens are the payload."""
+        """Return the lengths of the parts of ``EncodedTexts``, and of each word. Their tokens are the payload.
+
+        It takes the news of other processes' token caches, and its own follow the tokens.
+        """
+        self._cache.add_news(self._connection.recv_bytes())
         messages = texts["messages"] and tuple((role, _content(content)) for role, content in texts["messages"])
         tools = texts["tools"] and Toolbox(**texts["tools"])
         prefill = texts["reasoning_prefill"]
@@ -49,9 +53,12 @@ class Jobs:
         restored = {"messages": messages, "words": tuple(texts["words"]), "tools": tools, "reasoning_prefill": prefill}
         restored["images"] = tuple((marker, ImageTokens(*image)) for marker, image in texts["images"])
         request_texts = RequestTexts(**{**texts, **restored, "options": PromptOptions(**texts["options"])})
-        encoded = encode(self._codecs[codec_id], request_texts, context_length, self._cache)
+        try:
+            encoded = encode(self._codecs[codec_id], request_texts, context_length, self._cache)
+        finally:
+            news = self._cache.take_news()
         parts = (encoded.prompt, *encoded.words, encoded.prediction, encoded.rewritten_prompt, encoded.image_starts)
-        self.payload = b"".join(array("I", part) for part in parts)
+        self.payload = b"".join([*(array("I", part) for part in parts), news])
         return list(map(len, parts))
 
     def json_within_limit(self, max_values: int) -> bool:

@@ -51,6 +51,17 @@ def test_a_turn_tokenises_only_its_new_messages_and_scopes_share_nothing(scope, 
     assert (cache.num_tokens - before) // (ENTRY_TOKENS + len(FILLER)) == num_new_messages
 
 
+def test_another_process_takes_the_next_turn_without_tokenising_the_earlier_ones():
+    first, second, codec = TokenCache(), TokenCache(), TextCodec(fake_tokenizer_files())
+    turns = ["".join(f"<|im_start|>{FILLER}{number}" for number in range(end)) + "<|im_start|>" for end in (2, 3, 4)]
+    for turn in turns[:2]:
+        first.encode_chat(codec, turn, "tenant")
+        second.add_news(2 * first.take_news())
+    assert (second.num_tokens, second.take_news()) == (first.num_tokens, b"")
+    assert list(second.encode_chat(codec, turns[2], "tenant")) == codec.encode(turns[2], special=False)
+    assert len(second.take_news()) // (4 * len(FILLER)) == 1
+
+
 def test_it_stays_within_its_size():
     cache, codec = TokenCache(1000), TextCodec(fake_tokenizer_files())
     for length in (*range(300, 320), 5000):
