@@ -64,6 +64,7 @@ class Router:
                  [credit=N]                     the most rounds that it runs for one task
                  [head=MODEL]                   its own drafter
         drafter NAME [ahead] [host=NAME]        it can draft ahead; it shares the GPU of this verifier
+                 [lookups]                      it has no model
         guardrail K                             a guardrail limits all drafters
         draining NAME | lost NAME               a worker starts draining, or disconnects
         submit ID [mode=fixed] [k=3] [prompt=1,2,3] [committed=8,9] [epoch=5] [max_tokens=100] [deadline=T]
@@ -76,16 +77,22 @@ class Router:
         verdict ID TOKENS… [end] | none | resync WHY    the response to the last round; ``again`` repeats it
                  [on] [lost]                    the verifier decodes on; the verdict does not arrive
                  [timed]                        its step is reported, and took 8 ms
+                 [step=ID] [sessions=N]         what the relay is told about its step
         heartbeat NAME IDs…                     the sessions with a round on that verifier
         step NAME                               the verifier reports a step without results
         behind ID | caught-up ID | cancel ID    client backpressure and cancellation
         wait SECONDS                            advance the clock
     """
 
-    def __init__(self, *observers: RoundObserver) -> None:
+    def __init__(self, *observers: RoundObserver, max_lookup_tokens: int = 0) -> None:
         self.now, self.connections = 0.0, 0
         self.rounds = Rounds(
-            RoundPolicy(draft_deadline_s=0.1, default_draft_tokens=4, heartbeat_timeout_s=5.0),
+            RoundPolicy(
+                draft_deadline_s=0.1,
+                default_draft_tokens=4,
+                heartbeat_timeout_s=5.0,
+                max_lookup_tokens=max_lookup_tokens,
+            ),
             Workers(draft_deadline_s=0.1, breaker_max_s=1.0),
             observers=observers,
         )
@@ -164,7 +171,7 @@ class Router:
 
     def do_drafter(self, name: str, *features: str, host: str = "") -> None:
         self.connections += 1
-        drafter = DrafterInfo("ngram", drafts_ahead="ahead" in features)
+        drafter = DrafterInfo("ngram", model_id="ngram" * ("lookups" in features), drafts_ahead="ahead" in features)
         info = DraftInfo(f"{name}#1", (drafter,), "ngram", resources=_resources(host or name))
         self.rounds.draft_worker_up(name, info, f"r.{self.connections}", self.now)
 
@@ -247,7 +254,7 @@ class Router:
         results = f"{counters.ahead_hits} hits, {counters.ahead_misses} misses, {counters.ahead_absent} absent"
         return [f"{results}; {counters.hidden_draft_us} us hidden"]
 
-    def do_verdict(self, session_id: str, *response: str) -> None:
+    def do_verdict(self, session_id: str, *response: str, step: str = "0", sessions: str = "0") -> None:
         address, task = self.tasks[session_id]
         if response == ("again",):
             assert self.last is not None
@@ -263,9 +270,9 @@ class Router:
                 fence = replace(task.fence, round_id=task.fence.round_id + 1, base_len=len(text))
                 self.tasks[session_id] = address, VerifyTask(replace(fence, prefix_digest=PrefixDigest(text).value))
         if "lost" not in response:
-            self.rounds.relay_commits([self.last[1]], StepReport())
-            step = StepReport(1, 1, 1, 8000) if "timed" in response else StepReport()
-            self.rounds.on_verdicts(self.last[0], [self.last[1]], step, self.now)
+            self.rounds.relay_commits([self.last[1]], StepReport(int(step), int(sessions)))
+            report = StepReport(1, 1, 1, 8000) if "timed" in response else StepReport()
+            self.rounds.on_verdicts(self.last[0], [self.last[1]], report, self.now)
 
     def _verify(self, task: VerifyTask, words: tuple[str, ...]) -> Verdict:
         """A round without drafts of its own takes them from the latest tree."""

@@ -130,7 +130,7 @@ class LookupPaths:
             if session is None:
                 continue
             text_len = len(session.text)
-            if text_len == session.position and session.limits is request.limits:
+            if text_len == session.text_len and session.request.limits is request.limits:  # no commit has come
                 continue
             is_running_out = session.follow(request, text_len)
             if session.is_sent and not is_running_out:

@@ -30,6 +30,7 @@ from paceline.types.errors import StaleLease, dead_end
 from paceline.types.facts import AheadOutcome, RoundFact, VerifierChange
 from paceline.types.messages import (
     HEAD,
+    NGRAM,
     STILL_HELD,
     Fence,
     Finish,
@@ -176,10 +177,11 @@ class RoundLoop:
                 fact.expected_cached_tokens = verifier.expected_cached_tokens
                 fact.draft_worker = draft.worker if draft else ""
                 fact.missed_draft = slot.is_missed
-                if slot.ahead_since_round:
+                if slot.ahead_since_round and verdict.drafter != NGRAM:
                     fact.ahead = _HIT if tree_lease else _MISS if slot.has_tree(len(session.tokens)) else _ABSENT
                 if tree_lease:
                     fact.hidden_draft_us = slot.draft_step_us * drafted
+                    slot.record_copying(session.round_id)
                 if slot.sample:
                     fact.late_score = slot.score_sample(session.tokens)
                 if session.rounds_on_verifier == 1:

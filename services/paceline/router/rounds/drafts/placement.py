@@ -15,6 +15,7 @@ from paceline.router.rounds.workers.table import KnownDraftWorker
 from paceline.speculation.head import shared_acceptance
 from paceline.speculation.request_pricing import DrafterStats
 from paceline.speculation.steering import ANY, DraftLimits, Scope, Steering
+from paceline.types.capabilities import VLLM
 from paceline.types.messages import HEAD
 from paceline.types.moving_average import Ema
 from paceline.types.workers import DrafterInfo, DraftInfo, HeadInfo, Side, versioned
@@ -73,7 +74,9 @@ class DraftPlacement:
         fallback = self._select_drafter(session, instead, now) if instead else None
         worker, drafter = fallback or found
         stats = self._drafter_stats.setdefault((session.model.model_id, drafter), DrafterStats())
-        session.use_drafter(stats)
+        session.use_drafter(drafter, stats)
+        if self._waits_for_verifier(session):
+            return
         deferred = defers_prefill(session, worker.address, drafter, self._state)
         name = versioned(drafter.name, drafter.model_id) if drafter.is_learned else drafter.name
         lease = self._leases.open(session, worker, name, defer_prefill=deferred)
@@ -112,6 +115,8 @@ class DraftPlacement:
         if feed is not None and feed.projector not in session.model.projectors:
             self.switch(session, now, release=True)
         self._review_sources(session, now)
+        if session.draft is None and session.only_looks_up and Side.DRAFT not in session.attempts.scheduled:
+            self.place(session, now)
 
     def steer(self, steering: Steering, now: float) -> None:
         """Apply new guardrail decisions from each session's next round on, switching drafters where necessary."""
@@ -138,6 +143,11 @@ class DraftPlacement:
         if session.phase is Phase.DRAFTING:
             self._state.finish_drafting(session, now)
         self.place(session, now)
+
+    def _waits_for_verifier(self, session: Session) -> bool:
+        """Lookups are not needed before the first token, which a GPU gives sooner than they could be sent a prompt."""
+        is_on_gpu = self._state.model_of(session).capabilities.engine == VLLM
+        return is_on_gpu and session.only_looks_up and session.is_auto and not session.started
 
     def _has_alternative(self, session: Session, worker: KnownDraftWorker) -> bool:
         return self._state.workers.has_other_draft_worker(worker.address, session.model, session.remote_drafter or "")

@@ -1,4 +1,8 @@
-"""Carries commits to the draft workers that draft ahead, and trees of drafts to the verifiers."""
+"""Carries commits to the draft workers that draft ahead, and trees of drafts to the verifiers.
+
+A session that only has lookups, and is not copying from them, gets its commits in batches. A draft worker searches for
+only a few such sessions in each step anyway, and a verifier that continues its head's drafts finds most copies itself.
+"""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -8,6 +12,9 @@ from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.shared_state import RoundsState
 from paceline.types.draft_tree import Commits, DraftTree, Trees, TreeUpdate
 from paceline.types.messages import StepReport, Verdict, VerifyResult
+
+MAX_HELD_STEPS = 8
+SESSIONS_PER_HELD_STEP = 16  # without a head
 
 
 class Relay:
@@ -25,8 +32,15 @@ class Relay:
             if session is None or not session.slot.ahead_since_round or not isinstance(result.outcome, Verdict):
                 continue
             draft = session.draft
-            if draft and session.verifier and session.verifier.epoch == fence.lease_epoch:
-                by_worker[draft.worker].append((fence.session_id, draft.epoch, fence.base_len, result.outcome.tokens))
+            if not (draft and session.verifier and session.verifier.epoch == fence.lease_epoch):
+                continue
+            slot, start, tokens = session.slot, fence.base_len, result.outcome.tokens
+            if session.round_id > slot.copying_until_round and not result.outcome.tree_id and _is_held(session, step):
+                slot.hold_commits(start)
+                continue
+            if (held_from := slot.release_commits()) and len(session.tokens) == start:
+                start, tokens = held_from, (*session.tokens[held_from:], *tokens)
+            by_worker[draft.worker].append((fence.session_id, draft.epoch, start, tokens))
         for address, rows in by_worker.items():
             commits = Commits.of(rows, step.ended_us, step.duration_us, step.draft_round_trip_us)
             self._state.actions.commits[address].append(commits)
@@ -79,3 +93,11 @@ class Relay:
     def _is_up(self, verifier: Lease) -> bool:
         worker = self._state.workers.verifiers.get(verifier.worker)
         return worker is not None and worker.up
+
+
+def _is_held(session: Session, step: StepReport) -> bool:
+    if not session.only_looks_up:
+        return False
+    if session.max_lookup_drafts:  # all together, so that most steps need no message
+        return step.step_id % MAX_HELD_STEPS > 0
+    return session.round_id % min(1 + step.sessions // SESSIONS_PER_HELD_STEP, MAX_HELD_STEPS) > 0

@@ -12,6 +12,7 @@ from paceline.types.draft_tree import MAX_PATH_TOKENS, Trees, first_path
 from paceline.types.facts import LateDraftScore
 from paceline.types.messages import EMPTY_PROPOSAL, Proposal, Proposer, Verdict
 
+COPYING_ROUNDS = 4  # for which a session counts as copying, at its start and after a round with drafts from a tree
 MAX_TREE_ORIGINS = 256  # reached only if the draft lease changes this often while a verdict is on its way
 
 
@@ -52,6 +53,8 @@ class DraftSlot:
         self.batch_share = 1.0  # of the sessions in its last batch with drafts, those that requested any
         self.ahead_since_round = 0  # when drafting ahead began under the current limits; 0 while it is off
         self.renew_ahead_at = 0.0
+        self.copying_until_round = COPYING_ROUNDS
+        self._held_from = 0  # the position of the first commit that the draft worker has not been sent
         self.sample: SampledPath | None = None
         self._has_standing_request = False  # on the draft worker, which learns of its end only from the next task
         self._origins: deque[TreeOrigin] = deque(maxlen=MAX_TREE_ORIGINS)  # newest first
@@ -104,6 +107,18 @@ class DraftSlot:
             self.call.abandon()  # its empty reply is no proposal
         self.ahead_since_round = 0
         self.renew_ahead_at = 0.0
+        self._held_from = 0
+
+    def hold_commits(self, position: int) -> None:
+        self._held_from = self._held_from or position
+
+    def release_commits(self) -> int:
+        """Return the position of the first that was held, or 0."""
+        position, self._held_from = self._held_from, 0
+        return position
+
+    def record_copying(self, round_id: int) -> None:
+        self.copying_until_round = round_id + COPYING_ROUNDS
 
     def end_standing_request(self) -> bool:
         """Return whether the draft worker still has one."""

@@ -13,6 +13,7 @@ from paceline.router.rounds.sessions.round_progress import GrantedCredit, QueueT
 from paceline.speculation.head import HeadAcceptance
 from paceline.speculation.prediction import PredictionWatch
 from paceline.speculation.request_pricing import DrafterStats, RequestPricing
+from paceline.speculation.steering import LOOKUP_MODELS
 from paceline.types.cache_salt import cache_scope
 from paceline.types.capabilities import IMAGES, required_options
 from paceline.types.deadline import Deadline
@@ -21,7 +22,7 @@ from paceline.types.images import ImageSpan, OmittedImage, PromptImage, with_ima
 from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, RoundStats, Trace, Verdict, round_trace
 from paceline.types.moving_average import Ema
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.types.workers import Side, VerifierInfo
+from paceline.types.workers import DrafterInfo, Side, VerifierInfo
 
 # A retry must outrank the leases of earlier calls, or a verifier would take its open for a duplicate of theirs.
 EPOCHS_PER_CALL = 2**20
@@ -144,6 +145,7 @@ class Session:
         # Speculation.
         self.slot = DraftSlot()
         self.remote_drafter: str | None = None
+        self.only_looks_up = False  # that drafter has no model, and the request no prediction
         self.pricing: RequestPricing | None = None  # set once it has a drafter
         self.max_head_drafts = 0
         self.max_lookup_drafts = 0  # that its verifier may add to the head's
@@ -232,8 +234,9 @@ class Session:
     def request_drafter(self, name: str | None) -> None:
         self.remote_drafter = name
 
-    def use_drafter(self, stats: DrafterStats) -> None:
+    def use_drafter(self, drafter: DrafterInfo, stats: DrafterStats) -> None:
         """The pricing survives a move to another worker with the same drafter."""
+        self.only_looks_up = drafter.model_id in LOOKUP_MODELS and not self.spec.prediction
         if self.pricing is None or self.pricing.stats is not stats:
             self.pricing = RequestPricing(stats)
 
