@@ -5,11 +5,13 @@ runner is replaced by a queue of timed steps, and by as much computing as its Py
 estimate for an 8B model on an H100, or else 8 ms. The text is random, so Paceline's lookups gain nothing. One client
 sends the same new prompts to each server in turn through /v1/completions, and times whole streamed requests.
 
-Under load, vLLM also runs with a `stream_interval` of Paceline's tokens per chunk. Last, both run with a head that
-drafts one token, which is the most that Paceline verifies for each of 256 requests.
+vLLM has its Rust frontend. Under load, it also runs with a `stream_interval` of Paceline's tokens per chunk. Then both
+run with a head that drafts one token, which is the most that Paceline verifies for each of 256 requests. Last, a long
+cached conversation gets further turns of about 500 tokens through /v1/chat/completions, with steps of 8 ms.
 
-Bars: the share is at least 0.97 with an H100's step times, also with equal chunks, and at least 0.9 with 8 ms. With the
-most streams, the engine's process takes at most 1.25 times the CPU time per step of vLLM's. All return the same text.
+Bars: the share is at least 0.97 with an H100's step times, also with equal chunks or a head, and at least 0.9 with
+8 ms. With the most streams, the engine's process takes at most 1.25 times the CPU time per step of vLLM's. All return
+the same text. A further turn's first token takes at most 1.25 times as long.
 """
 
 import asyncio
@@ -31,11 +33,12 @@ from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from safetensors.torch import save_file
+from tokenizers import Tokenizer
 
 from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
-from bench.vllm_engine import servers
+from bench.vllm_engine import further_turns, servers
 from bench.vllm_engine.timed_device import PANEL_KEY, TOKENS, Panel, StepTimes, Usage
 
 PAGE = 32  # the smallest on a CPU
@@ -43,7 +46,8 @@ PROMPT_TOKENS = 64
 WARM_UP_TOKENS = 128  # enough to show the size of the chunks
 MIN_SHARE = {StepTimes.H100: 0.97, StepTimes.FIXED: 0.9}
 MAX_CPU_RATIO = 1.25
-SETUPS = ("plain", "head")
+SETUPS = ("plain", "head", "turns")
+LONG_CONTEXT = 131_072
 PACELINE, PLAIN, CHUNKED = "Paceline", "vllm serve", "vllm serve with equal chunks"
 VLLM_ARGS = (
     "--distributed-executor-backend=bench.vllm_engine.timed_executor.TimedExecutor",
@@ -159,7 +163,7 @@ def judge(case: Case, timings: Mapping[str, Sequence[Timing]], *, is_largest: bo
     met = [stats.bars({f"{case}, the same text": len(texts) == 1})]
     for name in [name for name in rates if name != PACELINE]:
         label, share = f"{case}, share of the throughput of {name}", stats.ratio(rates[PACELINE], rates[name])
-        if case.has_head or (name == CHUNKED and case.step_times is StepTimes.FIXED):
+        if name == CHUNKED and case.step_times is StepTimes.FIXED:
             print(f"{label}: {share}")
         else:
             met.append(stats.goal_at_least(label, share, MIN_SHARE[case.step_times]))
@@ -191,13 +195,22 @@ async def both_servers(
         yield {PACELINE: Server(cluster.http_url, ours), PLAIN: Server(url, theirs)}
 
 
+async def time_further_turns(running: Mapping[str, Server], model: Path, lengths: Sequence[int]) -> bool:
+    for server in running.values():
+        server.panel.step_times = StepTimes.FIXED
+    tokenizer = Tokenizer.from_file(str(model / "tokenizer.json"))
+    urls = running[PACELINE].url, running[PLAIN].url
+    return all([await further_turns.measure(*urls, tokenizer, length) for length in lengths])
+
+
 async def measure(arguments: Namespace, folder: Path, logs: Path) -> bool:
-    save_model(model := folder / "model")
+    save_model(model := folder / "model", max_position_embeddings=LONG_CONTEXT)
     largest = max(arguments.requests)
     plain = [*(Case(size, StepTimes.H100) for size in arguments.requests), Case(largest, StepTimes.FIXED)]
     setups = {
         "plain": ((), plain),
         "head": (save_head(folder / "head", model), [Case(largest, StepTimes.H100, has_head=True)]),
+        "turns": ((f"--max-model-len={LONG_CONTEXT}",), []),
     }
     met = []
     for name in arguments.setups:
@@ -207,6 +220,8 @@ async def measure(arguments: Namespace, folder: Path, logs: Path) -> bool:
             for case in cases:
                 timings = await time_in_turn(running, case, arguments)
                 met.append(judge(case, timings, is_largest=case.num_requests == largest))
+            if name == "turns":
+                met.append(await time_further_turns(running, model, arguments.cached_tokens))
     return all(met)
 
 
@@ -214,7 +229,8 @@ def main() -> int:
     options = base_parser(__doc__)
     add = options.add_argument
     add("--requests", type=int, nargs="+", default=[1, 16, 64, 256], help="at a time (default: %(default)s)")
-    add("--setups", nargs="+", choices=SETUPS, default=SETUPS, help="without and with a head (default: both)")
+    add("--setups", nargs="+", choices=SETUPS, default=SETUPS, help="what to measure (default: all)")
+    add("--cached-tokens", type=int, nargs="+", default=[20_000, 100_000], help="before a turn (default: %(default)s)")
     add("--pairs", type=int, default=stats.MIN_REPEATS, help="timings per case (default and minimum: %(default)s)")
     add("--max-tokens", type=int, default=SampleSize(512, quick=32), help="per response (default: %(default)s)")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for Paceline; may be repeated")

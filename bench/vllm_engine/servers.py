@@ -28,14 +28,12 @@ class StartFailed(Exception):
 
 
 @asynccontextmanager
-async def vllm_serve(
-    folder: Path, args: Sequence[str], log: Path, *, rust_frontend: bool = False
-) -> AsyncIterator[str]:
+async def vllm_serve(folder: Path, args: Sequence[str], log: Path) -> AsyncIterator[str]:
     """Yield the server's URL. Raises StartFailed."""
     port = free_port()
     command = ["-m", "vllm.entrypoints.cli.main", "serve", str(folder), f"--served-model-name={MODEL_NAME}"]
     command += ["--host=127.0.0.1", f"--port={port}", "--generation-config=vllm", *args]
-    env = os.environ | ({"VLLM_USE_RUST_FRONTEND": "1"} if rust_frontend else {})
+    env = os.environ | {"VLLM_USE_RUST_FRONTEND": "1"}  # the faster one
     with log.open("wb") as output:
         server = await asyncio.create_subprocess_exec(
             sys.executable, *command, stdout=output, stderr=output, env=env, start_new_session=True
@@ -132,6 +130,16 @@ async def take_sample(url: str, prompts: Sequence[Sequence[int]], *, stream: boo
     num_tokens = sum(events[-1]["usage"]["completion_tokens"] for events in responses)
     num_chunks = sum(bool(choice["text"]) for events in responses for event in events for choice in event["choices"])
     return Sample(num_tokens / elapsed_s, texts, num_tokens / max(1, num_chunks))
+
+
+async def read_to_first_text(response: aiohttp.ClientResponse) -> bytes:
+    """Return a chat stream's events up to the first with any content."""
+    head = b""
+    async for line in response.content:
+        head += line
+        if line.startswith(b"data: {") and any(one["delta"].get("content") for one in json.loads(line[6:])["choices"]):
+            break
+    return head
 
 
 def stream_events(body: bytes) -> list[Any]:

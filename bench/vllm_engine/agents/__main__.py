@@ -174,7 +174,7 @@ async def both_servers(
     spec = ClusterSpec(model=str(model), engine="vllm", engine_args=ours, settings=settings, log_dir=logs)
     async with (
         LocalCluster(spec) as cluster,  # first, because it times its steps
-        servers.vllm_serve(model, (*theirs, *serving.RIVAL_ARGS), logs / "vllm.log", rust_frontend=True) as url,
+        servers.vllm_serve(model, (*theirs, *serving.RIVAL_ARGS), logs / "vllm.log") as url,
     ):
         yield Server(cluster.http_url, panels[0], controls[0]), Server(url, panels[1], controls[1])
 

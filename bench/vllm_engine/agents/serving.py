@@ -62,13 +62,7 @@ async def stream(http: aiohttp.ClientSession, body: bytes) -> tuple[float, float
     async with http.post("/v1/chat/completions", data=body, headers={"Content-Type": "application/json"}) as response:
         if not response.ok:
             raise RuntimeError(f"{response.url} answered {response.status}: {await response.text()}")
-        head = b""
-        async for line in response.content:
-            head += line
-            if line.startswith(b"data: {") and any(
-                one["delta"].get("content") for one in json.loads(line[6:])["choices"]
-            ):
-                break
+        head = await servers.read_to_first_text(response)
         first_s = time.perf_counter()
         rest = await response.content.read()
     ended_s = time.perf_counter()

@@ -144,7 +144,7 @@ class Fleet:
         num_drafts = workloads.best_length(Workload(batch, {}, self._workload.answers), Drafts.UNIFORM_HEAD).num_drafts
         panels, all_args = zip(*(self._device(f"{rival} {index}", num_drafts) for index in range(2)), strict=True)
         extra = (*serving.RIVAL_ARGS, *(self._offloading_args() if rival == OFFLOADING else ()))
-        serve = partial(servers.vllm_serve, self._model, rust_frontend=True)
+        serve = partial(servers.vllm_serve, self._model)
         starts = (
             serve((*self._arguments.vllm_arg, *args, *extra), panel.path.with_suffix(".log"))
             for panel, args in zip(panels, all_args, strict=True)
