@@ -20,6 +20,7 @@ from paceline.vllm_adapter.batch import Entry
 from paceline.vllm_adapter.step_inputs import NO_DRAFT, PlacedDraft
 
 MAX_TREE_BYTES = 1024 * TOKEN_BYTES  # per request on the device; the last branches of a larger tree are left out
+MAX_BATCH_FOR_MASKED_LOOKUPS = 4  # the host computes a mask for every row, and beyond this would delay the step
 _NO_OFFER = RowOffer(0)
 
 
@@ -32,6 +33,7 @@ class DraftPlan:
     previous: dict[str, PlacedDraft]
     head_survival: tuple[float, ...]
     lookup_survival: tuple[float, ...]  # once all of the head's drafts are accepted
+    batch_size: int
     offers: list[RowOffer] = field(default_factory=list)  # in the order of ``add``
     placed: dict[str, PlacedDraft] = field(default_factory=dict)
     known: dict[str, NextDrafts] = field(default_factory=dict)  # of a grant or a grammar, or of a text on the host
@@ -88,7 +90,8 @@ class DraftPlan:
 
     def _own_drafts(self, entry: Entry) -> tuple[PlacedDraft, RowOffer]:
         """Return the head's drafts, and the lookup that may continue them."""
-        limits = min(entry.grant.max_head_drafts, entry.num_head_drafts), entry.grant.max_lookup_drafts
+        may_look_up = entry.masks is None or self.batch_size <= MAX_BATCH_FOR_MASKED_LOOKUPS
+        limits = min(entry.grant.max_head_drafts, entry.num_head_drafts), may_look_up * entry.grant.max_lookup_drafts
         if (own := self._own.get(limits)) is None:
             num_head, max_lookups = limits
             survival = self.head_survival[:num_head]

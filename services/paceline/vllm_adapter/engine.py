@@ -235,7 +235,9 @@ class VllmEngine:
         previous = self._in_flight[0].drafts.placed if self._in_flight else {}
         head_survival = self._outputs.head_rates.survival(max(self.widths.head_depths, default=0))
         lookup_survival = self._outputs.lookup_rates.survival(self.max_draft_tokens if head_survival else 0)
-        plan = DraftPlan(self.info.vocab_size, self.max_draft_tokens, previous, head_survival, lookup_survival)
+        plan = DraftPlan(
+            self.info.vocab_size, self.max_draft_tokens, previous, head_survival, lookup_survival, len(decodes)
+        )
         for name, entry in list(decodes.items()):
             try:
                 plan.add(name, entry)
