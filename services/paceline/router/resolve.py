@@ -18,6 +18,7 @@ from paceline.text.output_processor import resume as replay_output
 from paceline.types.capabilities import ANSWER_STOPS, FORCED_IDS, required_options
 from paceline.types.errors import Described, InvalidRequest, NotFound, Unavailable, Unsupported, quoted
 from paceline.types.messages import HEAD, Finish
+from paceline.types.packed_tokens import PackedTokens
 from paceline.types.params import SamplingParams
 from paceline.types.requests import MAX_CHOICES, SEED_BITS, Model, Request, Resume
 from paceline.types.workers import VerifierInfo
@@ -269,7 +270,7 @@ def _check_resume(resume: Resume, max_output: int) -> None:
 
 def _check_tokens(field: str, tokens: Sequence[int], model: VerifierInfo) -> None:
     max_id = max(tokens, default=0)
-    if max_id >= model.vocab_size or min(tokens, default=0) < 0:
+    if max_id >= model.vocab_size or (not isinstance(tokens, PackedTokens) and min(tokens, default=0) < 0):
         raise InvalidRequest(field, expected=f"token ids from 0 to {model.vocab_size - 1}", got=max_id)
 
 

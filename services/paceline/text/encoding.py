@@ -100,7 +100,14 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: To
         InvalidRequest: the prompt or the prediction is too long, or the chat template rejects the messages.
         Unsupported: the model has no chat template.
     """
-    cache = cache or TokenCache()
+    prompt, others = encode_with_raw_prompt(codec, texts, context_length, cache or TokenCache())
+    return replace(others, prompt=tuple(prompt))
+
+
+def encode_with_raw_prompt(
+    codec: TextCodec, texts: RequestTexts, context_length: int, cache: TokenCache
+) -> tuple[Sequence[int], EncodedTexts]:
+    """Like ``encode``, but return the prompt apart. A chat's is an array, whose bytes can be sent as they are."""
     prompt: Sequence[int] = ()
     image_starts: tuple[int, ...] = ()
     if texts.prompt is not None:
@@ -128,7 +135,7 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: To
         require_prompt_fits(len(prompt), context_length, field)
     words = tuple(tuple(codec.encode(word, special=False)) for word in texts.words)
     prediction = _encode_prediction(codec, texts, context_length) if texts.prediction else ()
-    return EncodedTexts(tuple(prompt), words, prediction, _rewrite(codec, texts, cache), image_starts)
+    return prompt, EncodedTexts((), words, prediction, _rewrite(codec, texts, cache), image_starts)
 
 
 def _counted(tokens: Sequence[int], limit: int) -> int | Described:

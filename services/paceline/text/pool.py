@@ -24,6 +24,7 @@ from paceline.text.encoding import EncodedTexts, RequestTexts, encode
 from paceline.types.draft_tree import TOKEN_BYTES
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Preformatted, Unavailable, Unsupported
 from paceline.types.images import MAX_FILE_PIXELS, Pixels, SourceImage
+from paceline.types.packed_tokens import token_view, with_packed
 
 PROCESSES_PER_TENANT = 2
 MAX_JOBS = 256  # queued or running
@@ -78,8 +79,9 @@ class TextPool:
             return self._encode(int(self._clock()), codec, texts, context_length)
         lengths, tokens = await self._encode_in_process(codec, texts, context_length, tenant)
         bounds = pairwise(accumulate(lengths, initial=0))
-        prompt, *words, prediction, rewritten, image_starts = (tuple(tokens[start:end]) for start, end in bounds)
-        return EncodedTexts(prompt, tuple(words), prediction, rewritten, image_starts)
+        prompt, *others = (tokens[start:end] for start, end in bounds)
+        *words, prediction, rewritten, image_starts = map(tuple, others)
+        return EncodedTexts(with_packed(prompt), tuple(words), prediction, rewritten, image_starts)
 
     async def tokenize(self, codec: TextCodec, texts: RequestTexts, max_tokens: int, tenant: str) -> Sequence[int]:
         """Return all tokens of ``encode`` in one buffer, because there may be too many to make an object of each."""
@@ -117,7 +119,7 @@ class TextPool:
     ) -> tuple[list[int], Sequence[int]]:
         work = partial(self._encode_on, codec, texts, context_length)
         lengths, payload = await self._run_shared(tenant, (codec, texts, context_length), work)
-        return lengths, memoryview(payload).cast("I")[: sum(lengths)]
+        return lengths, token_view(payload)[: sum(lengths)]
 
     def _encode_on(self, codec: TextCodec, texts: RequestTexts, context_length: int, process: _Process) -> Any:
         """Called on an executor thread."""

@@ -17,7 +17,7 @@ from paceline.runtime.machine.heap import release_free_memory
 from paceline.runtime.programs.process import follow_parent
 from paceline.runtime.strict_json import parse_json
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import RequestTexts, encode
+from paceline.text.encoding import RequestTexts, encode_with_raw_prompt
 from paceline.text.media import separate_media
 from paceline.text.prefill import ReasoningPrefill
 from paceline.text.reasoning import ReasoningMarkers
@@ -54,10 +54,10 @@ class Jobs:
         restored["images"] = tuple((marker, ImageTokens(*image)) for marker, image in texts["images"])
         request_texts = RequestTexts(**{**texts, **restored, "options": PromptOptions(**texts["options"])})
         try:
-            encoded = encode(self._codecs[codec_id], request_texts, context_length, self._cache)
+            prompt, encoded = encode_with_raw_prompt(self._codecs[codec_id], request_texts, context_length, self._cache)
         finally:
             news = self._cache.take_news()
-        parts = (encoded.prompt, *encoded.words, encoded.prediction, encoded.rewritten_prompt, encoded.image_starts)
+        parts = (prompt, *encoded.words, encoded.prediction, encoded.rewritten_prompt, encoded.image_starts)
         self.payload = b"".join([*(array("I", part) for part in parts), news])
         return list(map(len, parts))
 

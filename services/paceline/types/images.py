@@ -6,11 +6,12 @@ All images of one size have the same tokens. Whatever identifies a prompt must t
 """
 
 import re
-import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple
+
+from paceline.types.packed_tokens import pack_tokens
 
 MARKER = re.compile(r"(\[image \d{1,6} [0-9a-f]{16}\])")  # stands for an image in the text of a message
 PLACEHOLDER_FILE = "image_placeholder.txt"  # among a tokenizer's files: what its chat template writes for an image
@@ -127,6 +128,6 @@ def with_image_digests(tokens: Sequence[int], images: Sequence[ImageSpan]) -> Se
 def pack_for_hash(tokens: Sequence[int]) -> bytes:
     """Return uint32 tokens, or a longer form if ``with_image_digests`` has replaced one."""
     try:
-        return struct.pack(f"<{len(tokens)}I", *tokens)
-    except struct.error:
+        return pack_tokens(tokens)
+    except OverflowError:
         return b"".join(token.to_bytes(1 + DIGEST_BYTES) for token in tokens)

@@ -10,7 +10,6 @@ Those rounds take their drafts from a ``draft_tree``.
 """
 
 import hashlib
-from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -20,6 +19,7 @@ from typing import NamedTuple
 from paceline.types.cache_salt import cache_scope
 from paceline.types.features import Feed
 from paceline.types.images import ImageSpan, with_image_digests
+from paceline.types.packed_tokens import pack_tokens
 from paceline.types.params import SamplingParams
 from paceline.types.static_frozen import static_frozen_dataclass
 
@@ -98,11 +98,8 @@ class PrefixDigest:
 
     def extend(self, tokens: Sequence[int]) -> None:
         """Append tokens (each in 0 … 2^32 - 1)."""
-        words = array("I", tokens)
-        if words.itemsize != 4:  # pragma: no cover - no such platform is supported
-            raise RuntimeError("array('I') is not 32 bits wide here")
-        self._hash.update(words.tobytes())
-        self._length += len(words)
+        self._hash.update(pack_tokens(tokens))
+        self._length += len(tokens)
         self._value = None
 
     def catch_up(self, text: Sequence[int], length: int) -> bytes:

@@ -56,6 +56,9 @@ class PrefixMemo[T]:
 
 def _run_keys(scope: bytes, tokens: Sequence[int], run_tokens: int, lookahead: int) -> list[bytes]:
     keys = [hashlib.sha256(scope).digest()]
+    packed = pack_for_hash(tokens)
+    width = len(packed) // max(1, len(tokens))
     for start in range(0, len(tokens) - run_tokens - lookahead + 1, run_tokens):
-        keys.append(hashlib.sha256(keys[-1] + pack_for_hash(tokens[start : start + run_tokens + lookahead])).digest())
+        run = packed[width * start : width * (start + run_tokens + lookahead)]
+        keys.append(hashlib.sha256(keys[-1] + run).digest())
     return keys[1:]

@@ -75,6 +75,12 @@ class SessionLedger:
         """Whether the tokens begin with those that a router has."""
         return fence.base_len <= len(self.tokens) and fence.prefix_digest == self._digest_of(fence.base_len)
 
+    @property
+    def frozen_cache_tokens(self) -> tuple[int, ...]:
+        """Until there is output, this is the opening's own tuple, which is already packed."""
+        is_unchanged = len(self.tokens) == len(self.opening.tokens) and not self.opening.images
+        return self.opening.tokens if is_unchanged else tuple(self.cache_tokens)
+
     def commit(self, fence: Fence, verdict: Verdict) -> None:
         assert fence.base_len == len(self.tokens), (fence, len(self.tokens))
         assert self._last is None or fence.round_id > self._last[0].round_id, (fence, self._last)

@@ -31,7 +31,7 @@ from paceline.runtime.programs.process import WARNING
 from paceline.types.images import ImageSpan
 from paceline.vllm_adapter.images import VllmImages
 from paceline.vllm_adapter.page_copies import FAILED, REPORT, BlockPages, Transfer
-from paceline.vllm_adapter.requests import cache_salt
+from paceline.vllm_adapter.requests import as_prompt, cache_salt
 
 Pages = list[Any]  # vLLM's ``KVCacheBlock``s
 
@@ -109,7 +109,7 @@ class VllmBlockCache:
     def new_prefix(self, cache_scope: str, tokens: Sequence[int], images: Sequence[ImageSpan]) -> VllmPrefix:
         request = Request(  # never scheduled: it only hashes the pages as a session's request does
             request_id="prefix",
-            prompt_token_ids=list(tokens),
+            prompt_token_ids=as_prompt(tokens),
             sampling_params=SamplingParams(),
             pooling_params=None,
             mm_features=self._images.positions(images) if self._images else None,

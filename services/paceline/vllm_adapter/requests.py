@@ -15,6 +15,7 @@ from paceline.engine.interface import EngineInfo, Scores
 from paceline.engine.round_requests import RoundRequest
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.types.messages import TokenLogprobs
+from paceline.types.packed_tokens import pack_tokens
 from paceline.vllm_adapter.step_inputs import OPTIONS_KEY, RowMask, SamplerOptions
 
 
@@ -26,6 +27,11 @@ class OutputWithFeatures(ModelRunnerOutput):
 def cache_salt(cache_scope: str) -> str:
     """Prefixes are shared only within a tenant and cache salt."""
     return f"tenant:{cache_scope}"
+
+
+def as_prompt(tokens: Sequence[int]) -> NDArray[np.int32]:
+    """vLLM copies such an array as one block."""
+    return np.frombuffer(pack_tokens(tokens), np.int32)
 
 
 def make_request(
@@ -60,7 +66,7 @@ def make_request(
     )
     request = Request(
         request_id=name,
-        prompt_token_ids=item.tokens[:prompt_len],
+        prompt_token_ids=as_prompt(item.tokens)[:prompt_len],
         sampling_params=sampling_params,
         pooling_params=None,
         mm_features=list(images),

@@ -45,7 +45,7 @@ class Leasing:
             session_id=spec.session_id,
             lease_epoch=session.epoch,
             router_id=worker.router_id,
-            tokens=tuple(session.tokens),
+            tokens=spec.prompt if len(session.tokens) == len(spec.prompt) else tuple(session.tokens),
             prompt_len=len(spec.prompt),
             sampling=spec.sampling,
             choice=spec.choice,

@@ -25,6 +25,7 @@ from paceline.types.messages import (
     TokenLogprobs,
     Trace,
 )
+from paceline.types.packed_tokens import with_packed
 from paceline.types.params import (
     MAX_PREDICTION_TOKENS,
     MAX_PREDICTION_VARIANTS,
@@ -296,7 +297,7 @@ def from_open(message: common_pb2.SessionOpen) -> SessionOpen:
     require(varied <= _MAX_VARIANT_TOKENS, "prediction_variants", f"at most {_MAX_VARIANT_TOKENS} tokens", varied)
     return SessionOpen(
         **select(message, _OPEN_FIELDS),
-        tokens=tuple(message.tokens),
+        tokens=with_packed(message.tokens[:]),
         sampling=from_sampling(message.sampling, _from_answer_stops(message.answer_stops)),
         trace=from_trace(message.trace),
         continuations=not message.without_continuations or bool(message.history_owner),

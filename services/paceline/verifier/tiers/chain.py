@@ -7,6 +7,7 @@ from paceline.engine.kv_cache.block_layout import Block, BlockLayout
 from paceline.engine.kv_cache.prefix import hash_page, hash_pages, hash_prompt, make_salt
 from paceline.prefix_cache.blocks import make_key
 from paceline.prefix_cache.record import Link
+from paceline.types.packed_tokens import leading
 from paceline.types.prefix_memo import PrefixMemo
 from paceline.verifier.ledger import SessionLedger
 
@@ -66,10 +67,11 @@ class Chain:
             self._full += list(self._key_rest(self._full))
             return
         [salt] = self._hashes
-        self._hashes += hash_prompt(salt, tuple(tokens[: self.end]), layout.hash_tokens)
+        text = self.ledger.frozen_cache_tokens
+        self._hashes += hash_prompt(salt, text, layout.hash_tokens)[: self.end // layout.hash_tokens]
         self._full = _KEYED_BLOCKS.derive(
             repr((salt, layout)).encode(),
-            tokens[: self.end + layout.lookahead],
+            leading(text, self.end + layout.lookahead),
             self._key_rest,
             block_tokens=layout.alignment,
             values_per_block=self._blocks_per_alignment,

@@ -119,7 +119,7 @@ class Session:
         self.numerics_class = spec.numerics_class  # pinned by the first verifier; empty until then
         self.model_digest = spec.model_digest  # likewise
         self.tokens = [*spec.prompt, *spec.committed]
-        self._digest = PrefixDigest()
+        self._digest = PrefixDigest(spec.prompt)
         self.prefix_hashes = prefix_hashes(spec.cache_scope, spec.cache_prompt)
         self.stats = RoundStats()
         self.phase = Phase.OPENING

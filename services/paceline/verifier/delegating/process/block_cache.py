@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 
 from paceline.engine.kv_cache.block_layout import Block, BlockLayout
 from paceline.types.images import ImageSpan
+from paceline.types.packed_tokens import pack_tokens
 from paceline.verifier.delegating.process.calls import PipelinedCaller, Reply
 from paceline.verifier.delegating.process.channel import Sockets
 from paceline.verifier.tiers.chain import Chain
@@ -26,7 +27,7 @@ class Call(NamedTuple):
     prefix_id: int = 0
     cache_scope: str = ""
     start: int = 0  # the position of ``tokens``, which the engine may lack
-    tokens: Sequence[int] = ()
+    tokens: bytes = b""  # packed
     dropped: Sequence[int] = ()  # ids of prefixes that will not be used again
     images: Sequence[ImageSpan] = ()
 
@@ -125,7 +126,9 @@ class RemotePrefix:
             self._num_received = max(self._num_received, end)
             return on_answer(answer)
 
-        call = call._replace(prefix_id=self._prefix_id, start=start, tokens=ledger.tokens[start:])
+        is_only_opening = not start and end == len(ledger.opening.tokens)
+        tokens = pack_tokens(ledger.opening.tokens if is_only_opening else ledger.tokens[start:])
+        call = call._replace(prefix_id=self._prefix_id, start=start, tokens=tokens)
         call = call._replace(cache_scope=ledger.opening.cache_scope, images=ledger.opening.images)
         return self._cache.call(call, acknowledge)
 

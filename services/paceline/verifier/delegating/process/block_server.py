@@ -12,6 +12,7 @@ from functools import partial
 from typing import Protocol
 
 from paceline.engine.kv_cache.block_cache import BlockCache, CachedPrefix
+from paceline.types.packed_tokens import token_view
 from paceline.verifier.delegating.process.block_cache import Answer, Call
 from paceline.verifier.delegating.process.calls import serve_calls, serve_pipelined_calls
 from paceline.verifier.delegating.process.channel import Sockets
@@ -110,12 +111,13 @@ class BlockCacheServer:
 
     def _prefix(self, call: Call) -> _Prefix:
         self._drop(call)
+        tokens = token_view(call.tokens)
         with self._lock:
             prefix = self._prefixes.get(call.prefix_id)
             if prefix is None:
-                blocks = self._cache.new_prefix(call.cache_scope, call.tokens, call.images)
-                prefix = self._prefixes[call.prefix_id] = _Prefix(blocks, len(call.tokens))
-            elif new_tokens := call.tokens[prefix.num_tokens - call.start :]:
+                blocks = self._cache.new_prefix(call.cache_scope, tokens, call.images)
+                prefix = self._prefixes[call.prefix_id] = _Prefix(blocks, len(tokens))
+            elif new_tokens := tokens[prefix.num_tokens - call.start :]:
                 prefix.blocks.extend(new_tokens)
                 prefix.num_tokens += len(new_tokens)
             return prefix
