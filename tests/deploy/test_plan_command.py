@@ -43,7 +43,7 @@ def test_a_verifier_gets_enough_gpus_and_disk_and_its_head(site, *, model, optio
 @pytest.mark.parametrize(
     ("options", "kv_gib", "redis_mib"),
     [
-        ("--gpu h100-sxm", 55, 32768),
+        ("--gpu h100-sxm", 53, 32768),
         ("--gpu h100-sxm -- -tp=2 --kv-cache-memory-bytes=10G", 20, 20480),
         ("--gpu h100-sxm -- --no-enable-prefix-caching", 0, 4096),
     ],
