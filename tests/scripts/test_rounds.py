@@ -77,7 +77,7 @@ class Router:
         verdict ID TOKENS… [end] | none | resync WHY    the response to the last round; ``again`` repeats it
                  [on] [lost]                    the verifier decodes on; the verdict does not arrive
                  [timed]                        its step is reported, and took 8 ms
-                 [step=ID] [sessions=N]         what the relay is told about its step
+                 [step=ID] [sessions=N]         or else, what its report says
         heartbeat NAME IDs…                     the sessions with a round on that verifier
         step NAME                               the verifier reports a step without results
         behind ID | caught-up ID | cancel ID    client backpressure and cancellation
@@ -270,8 +270,8 @@ class Router:
                 fence = replace(task.fence, round_id=task.fence.round_id + 1, base_len=len(text))
                 self.tasks[session_id] = address, VerifyTask(replace(fence, prefix_digest=PrefixDigest(text).value))
         if "lost" not in response:
-            self.rounds.relay_commits([self.last[1]], StepReport(int(step), int(sessions)))
-            report = StepReport(1, 1, 1, 8000) if "timed" in response else StepReport()
+            report = StepReport(1, 1, 1, 8000) if "timed" in response else StepReport(int(step), int(sessions))
+            self.rounds.relay_commits([self.last[1]], report)
             self.rounds.on_verdicts(self.last[0], [self.last[1]], report, self.now)
 
     def _verify(self, task: VerifyTask, words: tuple[str, ...]) -> Verdict:

@@ -13,7 +13,7 @@ SUBMIT = "submit s mode=auto k=0 max_tokens=190"
 def decoding(verifier="", drafter="lookups"):
     router = Router(max_lookup_tokens=31)
     play(router, f"{VERIFIER} {verifier}", f"drafter d ahead {drafter}", "submit t mode=off", "opened t")
-    play(router, "verdict t 4 on", SUBMIT, "opened s", "opened s draft", *["verdict s 4 on"] * 8)
+    play(router, "verdict t 4 on", SUBMIT, "opened s", "verdict s 4 on", "opened s draft", *["verdict s 4 on"] * 7)
     return router
 
 
@@ -30,6 +30,17 @@ def test_lookups_get_the_prompt_only_after_a_gpu_has_it(drafter, submit, is_defe
     router = played(VERIFIER, f"drafter d ahead {drafter}")
     opens = [sum(line.startswith("open s on d") for line in router.play(command)) for command in (submit, "opened s")]
     assert opens == [not is_deferred, is_deferred]
+
+
+@pytest.mark.parametrize(
+    ("loads", "num_tokens"), [([1] * 99, 1), ([16] * 99, 61), ([64] * 20 + [1] * 79, 33), ([64] * 99, None)]
+)
+def test_beside_a_head_only_an_answer_that_is_long_for_its_batch_gets_a_draft_worker(loads, num_tokens):
+    router = Router(max_lookup_tokens=31)
+    play(router, f"{VERIFIER} head=mtp k=4", "drafter d ahead lookups", SUBMIT)
+    lines = [router.play("opened s"), *(router.play(f"verdict s 4 on sessions={load}") for load in loads)]
+    opened = [index for index, step in enumerate(lines) if any(line.startswith("open s on d") for line in step)]
+    assert opened == ([] if num_tokens is None else [num_tokens])
 
 
 def test_beside_a_head_the_commits_of_eight_steps_are_sent_together():

@@ -51,6 +51,8 @@ class DraftCoordinator:
     def is_due(self, session: Session, now: float) -> bool:
         """Whether to call ``request`` for a round that the verifier began by itself. Most need no draft request."""
         slot = session.slot
+        if len(session.tokens) >= slot.opens_at_len:
+            return True
         if slot.choice is None:
             return slot.waits or session.draft is not None
         if slot.mode is not slot.choice.mode:
@@ -65,6 +67,8 @@ class DraftCoordinator:
             call.time_out()
             session.slot.stop_drafting_ahead()
             self._placement.timed_out(session, call.unanswered_since, now)
+        if len(session.tokens) >= session.slot.opens_at_len:
+            self._placement.open_deferred(session, now)
         state = self._state
         lease = session.draft
         cohorts = state.cohorts[verifier]

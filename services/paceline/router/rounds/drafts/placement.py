@@ -20,6 +20,9 @@ from paceline.types.messages import HEAD
 from paceline.types.moving_average import Ema
 from paceline.types.workers import DrafterInfo, DraftInfo, HeadInfo, Side, versioned
 
+DEFERRED_TOKENS_PER_SESSION = 4  # for each other one in the step
+MAX_DEFERRED_TOKENS = 32  # at a time, since the load and the guardrails may change
+
 
 class DraftPlacement:
     def __init__(self, state: RoundsState, leases: Leasing, relay: Relay) -> None:
@@ -75,8 +78,10 @@ class DraftPlacement:
         worker, drafter = fallback or found
         stats = self._drafter_stats.setdefault((session.model.model_id, drafter), DrafterStats())
         session.use_drafter(drafter, stats)
-        if self._waits_for_verifier(session):
+        if num_tokens := self._tokens_before_lookups(session):
+            session.slot.defer_opening(len(session.tokens) + min(num_tokens, MAX_DEFERRED_TOKENS))
             return
+        session.slot.record_copying(session.round_id)
         deferred = defers_prefill(session, worker.address, drafter, self._state)
         name = versioned(drafter.name, drafter.model_id) if drafter.is_learned else drafter.name
         lease = self._leases.open(session, worker, name, defer_prefill=deferred)
@@ -115,8 +120,8 @@ class DraftPlacement:
         if feed is not None and feed.projector not in session.model.projectors:
             self.switch(session, now, release=True)
         self._review_sources(session, now)
-        if session.draft is None and session.only_looks_up and Side.DRAFT not in session.attempts.scheduled:
-            self.place(session, now)
+        if session.only_looks_up:
+            self.open_deferred(session, now)
 
     def steer(self, steering: Steering, now: float) -> None:
         """Apply new guardrail decisions from each session's next round on, switching drafters where necessary."""
@@ -144,10 +149,26 @@ class DraftPlacement:
             self._state.finish_drafting(session, now)
         self.place(session, now)
 
-    def _waits_for_verifier(self, session: Session) -> bool:
-        """Lookups are not needed before the first token, which a GPU gives sooner than they could be sent a prompt."""
+    def open_deferred(self, session: Session, now: float) -> None:
+        session.slot.defer_opening(None)
+        if session.draft is None and Side.DRAFT not in session.attempts.scheduled:
+            self.place(session, now)
+
+    def _tokens_before_lookups(self, session: Session) -> int:
+        """Return how many more tokens a session on a GPU writes before a draft worker is sent its prompt for lookups.
+
+        That must not delay the first token. Beside a head and its own lookups they add little, and less in a large
+        batch, so there only a long answer repays the processor time.
+        """
         is_on_gpu = self._state.model_of(session).capabilities.engine == VLLM
-        return is_on_gpu and session.only_looks_up and session.is_auto and not session.started
+        if not (is_on_gpu and session.only_looks_up and session.is_auto):
+            return 0
+        if not session.started or session.verifier is None:
+            return int(not session.started)
+        if not session.max_lookup_drafts:
+            return 0
+        num_others = max(0, self._state.workers.verifiers[session.verifier.worker].step.sessions - 1)
+        return max(0, 1 + DEFERRED_TOKENS_PER_SESSION * num_others - session.output_len)
 
     def _has_alternative(self, session: Session, worker: KnownDraftWorker) -> bool:
         return self._state.workers.has_other_draft_worker(worker.address, session.model, session.remote_drafter or "")

@@ -1,5 +1,6 @@
 """The owner of a session's drafts in flight, from their request until they are verified or the text has passed them."""
 
+import math
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -53,7 +54,8 @@ class DraftSlot:
         self.batch_share = 1.0  # of the sessions in its last batch with drafts, those that requested any
         self.ahead_since_round = 0  # when drafting ahead began under the current limits; 0 while it is off
         self.renew_ahead_at = 0.0
-        self.copying_until_round = COPYING_ROUNDS
+        self.opens_at_len = math.inf  # of the text, if its opening on a draft worker is deferred
+        self.copying_until_round = 0
         self._held_from = 0  # the position of the first commit that the draft worker has not been sent
         self.sample: SampledPath | None = None
         self._has_standing_request = False  # on the draft worker, which learns of its end only from the next task
@@ -108,6 +110,9 @@ class DraftSlot:
         self.ahead_since_round = 0
         self.renew_ahead_at = 0.0
         self._held_from = 0
+
+    def defer_opening(self, text_len: int | None) -> None:
+        self.opens_at_len = math.inf if text_len is None else text_len
 
     def hold_commits(self, position: int) -> None:
         self._held_from = self._held_from or position
