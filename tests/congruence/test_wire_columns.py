@@ -199,7 +199,7 @@ def test_an_older_verifiers_plain_results_and_later_steps_are_read():
     message = step(5)
     message.later_steps.append(step(6))
     older = wire.OlderVerifier()
-    assert [older.results(part, [], pytest.fail) for part in older.steps(message)] == [
+    assert [older.results(part, [], pytest.fail) for part in (message, *message.later_steps)] == [
         [VerifyResult(FENCE, Verdict((token,), (TokenSource.TARGET_ONLY,), 0, 0, "a"), continues=True)]
         for token in (5, 6)
     ]

@@ -7,6 +7,7 @@ that cleans up after the old stream does not touch the sessions of the new one.
 import asyncio
 import logging
 import random
+import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,6 +19,7 @@ from paceline_client.transport import describe_grpc_error
 
 from paceline.discovery.in_transit import TasksInTransit
 from paceline.discovery.open_batches import OpenBatcher
+from paceline.discovery.read_lag import ReadLag
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.rpc.calls import readable
 from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
@@ -84,6 +86,11 @@ class WorkerAdapter[TaskT: Task](Protocol):
 
     @property
     def side(self) -> Side: ...
+
+    @property
+    def needs_message(self) -> bool:
+        """Whether ``encode`` has something to tell the worker even without tasks."""
+        ...
 
     def stub(self, channel: grpc.aio.Channel) -> Any: ...
 
@@ -320,7 +327,7 @@ class Link[TaskT: Task]:
 
     def _messages(self, tasks: Sequence[TaskT]) -> Iterator[Any]:
         """Encode tasks as one message, or as several if it would exceed the size limit."""
-        if not tasks:
+        if not (tasks or self._adapter.needs_message):
             return
         message = self._adapter.encode(self._router_id, tasks)
         size = message.ByteSize()
@@ -329,7 +336,7 @@ class Link[TaskT: Task]:
             yield from self._messages(tasks[:half])
             yield from self._messages(tasks[half:])
             return
-        self.counters.messages_sent += 1
+        self.counters.messages_sent += bool(tasks)
         self.counters.sessions_sent += count_sessions(tasks)
         self.counters.bytes_sent += size
         yield message
@@ -348,6 +355,8 @@ class Link[TaskT: Task]:
             sessions = self._adapter.receive(self.address, message, start)
             self.counters.messages_received += sessions > 0  # heartbeats do not count
             self.counters.sessions_received += sessions
+            if self._adapter.needs_message:
+                self._wake.set()
 
 
 def error_of(error: grpc.aio.AioRpcError) -> PacelineError:
@@ -366,7 +375,8 @@ MAX_CODECS = 64
 OUTDATED_SAMPLER_VERSIONS = frozenset({"1", "2"})
 
 OnDrafts = Callable[[str, Sequence[DraftResult], float], None]
-OnVerdicts = Callable[[str, Sequence[VerifyResult], StepReport, float], None]
+Step = tuple[Sequence[VerifyResult], StepReport]
+OnVerdicts = Callable[[str, Sequence[Step], float], None]
 OnHeartbeat = Callable[[str, Collection[str], int], None]
 OnCache = Callable[[str, tuple[CacheTier, ...], CacheUsage], None]
 
@@ -425,6 +435,7 @@ def _outdated(worker: str, description: Any, old_service: str, service: str) -> 
 
 class DraftAdapter:
     side = Side.DRAFT
+    needs_message = False
 
     def __init__(
         self,
@@ -502,6 +513,12 @@ class VerifierAdapter:
         self._codecs = codecs
         self._older: wire.OlderVerifier | None = None
         self._warn = RateLimitedLogger(log)
+        self._lag = ReadLag()
+        self._sent_interval_s = 0.0
+
+    @property
+    def needs_message(self) -> bool:
+        return self._lag.interval_s != self._sent_interval_s
 
     def stub(self, channel: grpc.aio.Channel) -> Any:
         return _VerifierStub(channel)
@@ -516,12 +533,16 @@ class VerifierAdapter:
                 await stub.refuse_if_outdated(timeout_s)
             raise error_of(error) from error
         self._older = None if description.takes_columns else wire.OlderVerifier()
+        self._lag, self._sent_interval_s = ReadLag(), 0.0
         return info
 
     def encode(self, router_id: str, tasks: Sequence[VerifyTask | Trees]) -> Any:
         if self._older is not None:
             return self._older.encode(router_id, tasks)
-        return wire.to_verify_batch(router_id, tasks)
+        batch = wire.to_verify_batch(router_id, tasks)
+        self._sent_interval_s = self._lag.interval_s
+        batch.step_interval_us = round(1e6 * self._sent_interval_s)
+        return batch
 
     def receive(self, address: str, message: Any, start: float) -> int:
         if message.HasField("heartbeat"):
@@ -530,15 +551,14 @@ class VerifierAdapter:
         if message.cache:
             self._on_cache(address, wire.from_cache(message), wire.from_cache_usage(message.cache_usage))
             return 0
-        older = self._older
-        num_results = 0
-        for part in (message,) if older is None else older.steps(message):
+        if message.sent_us:
+            self._lag.observe(message.sent_us / 1e6, time.monotonic())
+        steps = []
+        for part in (message, *message.later_steps):
             results, step = from_verify_results(part, self._warn)
-            if older is not None:
-                results = older.results(part, results, self._warn)
-            self._on_verdicts(address, results, step, start)
-            num_results += len(results)
-        return num_results
+            steps.append((results if self._older is None else self._older.results(part, results, self._warn), step))
+        self._on_verdicts(address, steps, start)
+        return sum(len(results) for results, _ in steps)
 
 
 def from_draft_results(message: draft.DraftBatchResult, warn: RateLimitedLogger) -> list[DraftResult]:

@@ -16,6 +16,7 @@ from paceline.discovery.links import (
     DraftAdapter,
     Info,
     Link,
+    Step,
     VerifierAdapter,
     WorkerAdapter,
 )
@@ -32,7 +33,7 @@ from paceline.text.chat_format import ChatFormat
 from paceline.text.pool import TextPool
 from paceline.types.draft_tree import Trees
 from paceline.types.errors import PacelineError, Unavailable
-from paceline.types.messages import DraftResult, StepReport, VerifyResult
+from paceline.types.messages import DraftResult, StepReport
 from paceline.types.requests import Event
 from paceline.types.workers import CacheTier, CacheUsage, DrafterInfo, Release, Side, UnusedDrafter, VerifierInfo
 
@@ -233,16 +234,19 @@ class Driver:
         self._rounds.relay_trees(trees)
         self.flush()
 
-    def _on_verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, start: float) -> None:
-        if self._rounds.relay_commits(results, step):
+    def _on_verdicts(self, address: str, steps: Sequence[Step], start: float) -> None:
+        if self._rounds.relay_commits(*steps[0]):
             self.flush()
         self._rounds.record_router_time(start)
         # The links write first. This still runs before the verifier's next message is read.
-        asyncio.get_running_loop().call_soon(self._commit, address, results, step)
+        asyncio.get_running_loop().call_soon(self._commit, address, steps)
 
-    def _commit(self, address: str, results: Sequence[VerifyResult], step: StepReport) -> None:
+    def _commit(self, address: str, steps: Sequence[Step]) -> None:
         start = self._rounds.perf()
-        self._rounds.on_verdicts(address, results, step, self._clock())
+        for index, (results, step) in enumerate(steps):
+            if index:
+                self._rounds.relay_commits(results, step)
+            self._rounds.on_verdicts(address, results, step, self._clock())
         self.flush()
         self._rounds.record_router_time(start)
 

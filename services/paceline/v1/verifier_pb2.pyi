@@ -221,16 +221,18 @@ class VerifyTaskColumns(_message.Message):
     def __init__(self, fences: _Optional[_Union[_common_pb2.FenceColumns, _Mapping]] = ..., proposals: _Optional[_Union[_common_pb2.ProposalColumns, _Mapping]] = ..., traceparents: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class VerifyBatch(_message.Message):
-    __slots__ = ("router_id", "tasks", "trees", "tree_columns")
+    __slots__ = ("router_id", "tasks", "trees", "tree_columns", "step_interval_us")
     ROUTER_ID_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
     TREES_FIELD_NUMBER: _ClassVar[int]
     TREE_COLUMNS_FIELD_NUMBER: _ClassVar[int]
+    STEP_INTERVAL_US_FIELD_NUMBER: _ClassVar[int]
     router_id: str
     tasks: _containers.RepeatedCompositeFieldContainer[VerifyTask]
     trees: _containers.RepeatedCompositeFieldContainer[_common_pb2.DraftTree]
     tree_columns: _containers.RepeatedCompositeFieldContainer[_common_pb2.TreeColumns]
-    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[VerifyTask, _Mapping]]] = ..., trees: _Optional[_Iterable[_Union[_common_pb2.DraftTree, _Mapping]]] = ..., tree_columns: _Optional[_Iterable[_Union[_common_pb2.TreeColumns, _Mapping]]] = ...) -> None: ...
+    step_interval_us: int
+    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[VerifyTask, _Mapping]]] = ..., trees: _Optional[_Iterable[_Union[_common_pb2.DraftTree, _Mapping]]] = ..., tree_columns: _Optional[_Iterable[_Union[_common_pb2.TreeColumns, _Mapping]]] = ..., step_interval_us: _Optional[int] = ...) -> None: ...
 
 class Verdict(_message.Message):
     __slots__ = ("tokens", "sources", "verify_len", "accepted", "text", "finish", "verifier_model_id", "logprobs", "prompt_logprobs", "lossy", "drafter", "cached", "verified_leaves", "tree_id", "tree_proposer", "proposer", "confidences")
@@ -418,7 +420,7 @@ class CacheUsage(_message.Message):
     def __init__(self, capacities: _Optional[_Iterable[_Union[TierCapacity, _Mapping]]] = ..., prompt_tokens: _Optional[_Mapping[str, int]] = ..., redis_read_cost: _Optional[float] = ...) -> None: ...
 
 class VerifyBatchResult(_message.Message):
-    __slots__ = ("results", "step", "heartbeat", "leaving", "cache", "plain", "later_steps", "verdicts", "cache_usage")
+    __slots__ = ("results", "step", "heartbeat", "leaving", "cache", "plain", "later_steps", "verdicts", "cache_usage", "sent_us")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
@@ -428,6 +430,7 @@ class VerifyBatchResult(_message.Message):
     LATER_STEPS_FIELD_NUMBER: _ClassVar[int]
     VERDICTS_FIELD_NUMBER: _ClassVar[int]
     CACHE_USAGE_FIELD_NUMBER: _ClassVar[int]
+    SENT_US_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[VerifyResult]
     step: StepReport
     heartbeat: Heartbeat
@@ -437,4 +440,5 @@ class VerifyBatchResult(_message.Message):
     later_steps: _containers.RepeatedCompositeFieldContainer[VerifyBatchResult]
     verdicts: VerdictColumns
     cache_usage: CacheUsage
-    def __init__(self, results: _Optional[_Iterable[_Union[VerifyResult, _Mapping]]] = ..., step: _Optional[_Union[StepReport, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leaving: _Optional[bool] = ..., cache: _Optional[_Iterable[_Union[CacheTier, _Mapping]]] = ..., plain: _Optional[_Union[PlainResults, _Mapping]] = ..., later_steps: _Optional[_Iterable[_Union[VerifyBatchResult, _Mapping]]] = ..., verdicts: _Optional[_Union[VerdictColumns, _Mapping]] = ..., cache_usage: _Optional[_Union[CacheUsage, _Mapping]] = ...) -> None: ...
+    sent_us: int
+    def __init__(self, results: _Optional[_Iterable[_Union[VerifyResult, _Mapping]]] = ..., step: _Optional[_Union[StepReport, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leaving: _Optional[bool] = ..., cache: _Optional[_Iterable[_Union[CacheTier, _Mapping]]] = ..., plain: _Optional[_Union[PlainResults, _Mapping]] = ..., later_steps: _Optional[_Iterable[_Union[VerifyBatchResult, _Mapping]]] = ..., verdicts: _Optional[_Union[VerdictColumns, _Mapping]] = ..., cache_usage: _Optional[_Union[CacheUsage, _Mapping]] = ..., sent_us: _Optional[int] = ...) -> None: ...

@@ -38,7 +38,14 @@ from paceline.verifier.native.executor import NativeExecutor
 from paceline.verifier.native.step_loop import StepLoop
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import wants_prompt_logprobs
-from paceline.verifier.streams import MAX_RESULT_BYTES, CacheTierReporter, Heartbeats, VerdictStreams
+from paceline.verifier.streams import (
+    HEARTBEAT_S,
+    MAX_RESULT_BYTES,
+    CacheTierReporter,
+    Heartbeats,
+    VerdictStream,
+    VerdictStreams,
+)
 from paceline.verifier.verifier import Verifier
 
 log = logging.getLogger(__name__)
@@ -223,6 +230,8 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         return self._image_store
 
     def _take(self, message: pb.VerifyBatch, stream: RouterStream) -> None:
+        if isinstance(stream, VerdictStream):
+            stream.step_interval_s = min(message.step_interval_us / 1e6, HEARTBEAT_S)
         response = pb.VerifyBatchResult()
         for trees in wire.read_trees(message, self._warn):
             for failure in self._verifier.receive_trees(stream.router_id, trees, self._clock()):

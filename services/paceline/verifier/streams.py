@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import math
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -22,6 +24,7 @@ log = logging.getLogger(__name__)
 RETRY_STUCK_S = 1.0
 HEARTBEAT_S = 1.0
 SPLIT_MESSAGE_BYTES = MAX_MESSAGE_BYTES // 4
+MAX_GATHERED_BYTES = 256 << 10
 MAX_RESULT_BYTES = MAX_MESSAGE_BYTES - 1024  # leaves space for the message's other fields
 
 
@@ -30,6 +33,43 @@ class VerdictStream(RouterStream):
 
     cost_curve: Sequence[tuple[int, float]] = ()  # the last that was sent
     step_id = 0  # of the last step that was reported
+    step_interval_s = 0.0  # that the router asks for while it is behind
+    _gathered: pb.VerifyBatchResult | None = None
+    _gathered_bytes = 0
+    _timer: asyncio.TimerHandle | None = None
+    _last_step_sent_s = -math.inf
+
+    def send_step(self, message: pb.VerifyBatchResult) -> None:
+        """Send a step's results, or gather them with the following steps' until the router's interval has passed."""
+        if self._gathered is None:
+            self._gathered, self._gathered_bytes = message, 0
+        else:
+            self._gathered.later_steps.append(message)
+        wait_s = self._last_step_sent_s + self.step_interval_s - time.monotonic()
+        if wait_s > 0:
+            self._gathered_bytes += message.ByteSize()
+        if wait_s <= 0 or self._gathered_bytes > MAX_GATHERED_BYTES:
+            self._send_gathered()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(wait_s, self._send_gathered)
+
+    def send(self, message: Any) -> None:
+        """Nothing overtakes a result: a heartbeat that lacked its round would make the router take it for lost."""
+        self._send_gathered()
+        super().send(message)
+
+    def close(self) -> None:
+        self._send_gathered()
+        super().close()
+
+    def _send_gathered(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        message, self._gathered, self._timer = self._gathered, None, None
+        if message is not None:
+            self._last_step_sent_s = time.monotonic()
+            message.sent_us = round(1e6 * self._last_step_sent_s)
+            super().send(message)
 
     def _overflow(self, message: Any) -> None:
         text = f"router {self.router_id} has {self._max_unsent} unread messages"
@@ -100,7 +140,10 @@ class VerdictStreams(Streams):
                     message = pb.VerifyBatchResult()
                     num_bytes = encoded.ByteSize()
                 message.results.append(encoded)
-            stream.send(message)
+            if num_bytes > MAX_GATHERED_BYTES:  # with others, it might exceed the limit of a message
+                stream.send(message)
+            else:
+                stream.send_step(message)
 
     def report_progress(self, stream: RouterStream) -> None:
         """Report the latest step to a router for which it had no result, as during a prefill.

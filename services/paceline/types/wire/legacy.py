@@ -61,10 +61,6 @@ class OlderVerifier:
                     _to_tree(update._replace(id=update.id * MAX_PROPOSER_LISTS + index), batch.trees.add())
         return batch
 
-    @staticmethod
-    def steps(message: verifier_pb2.VerifyBatchResult) -> list[verifier_pb2.VerifyBatchResult]:
-        return [message, *message.later_steps]
-
     def results(
         self, step: verifier_pb2.VerifyBatchResult, records: Iterable[VerifyResult], warn: Warn
     ) -> list[VerifyResult]:
