@@ -56,8 +56,7 @@ vllm_pace:
   "64 at a time, *": {AMD Zen 3: 0.93, other: 0.84}
 
 vllm_agents:
-  "transcripts, 1 at a time, a head at 80 %, *": 1.03
-  "transcripts, 16 at a time, a head at 80 %, *": 1.01
+  "transcripts, 1 at a time, whole turns *": 0.85
 
 vllm_cache:
   "loss, kill, *": 0.25
