@@ -53,10 +53,10 @@ pace_off:
 vllm_pace:
   "1 at a time, *": 0.94
   "16 at a time, *": 0.92
-  "64 at a time, *": {AMD Zen 3: 0.93, other: 0.84}
+  "64 at a time, *": {AMD Zen 3: 0.93, other: 0.84}  # set against the Python frontend; Zen 3 misses it against Rust
 
 vllm_agents:
-  "transcripts, 1 at a time, whole turns *": 0.85
+  "transcripts, 1 at a time, whole turns *": 0.9
 
 vllm_cache:
   "loss, kill, *": 0.25
