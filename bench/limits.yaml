@@ -56,7 +56,7 @@ vllm_pace:
   "64 at a time, *": {AMD Zen 3: 0.93, other: 0.84}  # set against the Python frontend; Zen 3 misses it against Rust
 
 vllm_agents:
-  "transcripts, 1 at a time, whole turns *": 0.9
+  "transcripts, 1 at a time, whole turns *": 1.03
 
 vllm_cache:
   "loss, kill, *": 0.25
