@@ -89,7 +89,7 @@ class WorkerAdapter[TaskT: Task](Protocol):
 
     @property
     def needs_message(self) -> bool:
-        """Whether ``encode`` has something to tell the worker even without tasks."""
+        """Whether a message must be sent even without tasks, because the requested step interval has changed."""
         ...
 
     def stub(self, channel: grpc.aio.Channel) -> Any: ...

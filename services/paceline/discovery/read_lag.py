@@ -1,7 +1,7 @@
-"""Measures how long a verifier's messages wait for their router, and so how often they should be sent.
+"""Estimates the queueing delay of a verifier's messages at the router, and from it the interval for coalescing steps.
 
-A router reads one message in each turn of its event loop. Under load a turn takes longer than a step, so without fewer
-and larger messages, every token would wait behind a growing queue.
+A router reads one message per iteration of its event loop. Under load an iteration takes longer than an engine step,
+so unless the verifier coalesces steps into fewer messages, the backlog grows and delays every token.
 """
 
 import math
@@ -15,7 +15,7 @@ CLOCK_DRIFT = 1e-4  # the most that two machines' clocks are taken to differ in 
 
 
 class ReadLag:
-    """The two clocks need not agree: a message's lag is its delay beyond that of the fastest one."""
+    """Queueing delay is the one-way delay minus its minimum so far, which cancels the offset between the clocks."""
 
     def __init__(self) -> None:
         self.interval_s = 0.0  # doubles and halves, so that it seldom needs a message of its own

@@ -40,7 +40,7 @@ class VerdictStream(RouterStream):
     _last_step_sent_s = -math.inf
 
     def send_step(self, message: pb.VerifyBatchResult) -> None:
-        """Send a step's results, or gather them with the following steps' until the router's interval has passed."""
+        """Send a step's results. Steps within ``step_interval_s`` of the last message are coalesced into the next."""
         if self._gathered is None:
             self._gathered, self._gathered_bytes = message, 0
         else:
@@ -54,7 +54,7 @@ class VerdictStream(RouterStream):
             self._timer = asyncio.get_running_loop().call_later(wait_s, self._send_gathered)
 
     def send(self, message: Any) -> None:
-        """Nothing overtakes a result: a heartbeat that lacked its round would make the router take it for lost."""
+        """Flush buffered steps first. A heartbeat omits finished rounds, which would look lost if it came earlier."""
         self._send_gathered()
         super().send(message)
 

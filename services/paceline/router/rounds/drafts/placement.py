@@ -155,10 +155,10 @@ class DraftPlacement:
             self.place(session, now)
 
     def _tokens_before_lookups(self, session: Session) -> int:
-        """Return how many more tokens a session on a GPU writes before a draft worker is sent its prompt for lookups.
+        """Return how many more output tokens to wait for before opening a lookup-only session on a draft worker.
 
-        That must not delay the first token. Beside a head and its own lookups they add little, and less in a large
-        batch, so there only a long answer repays the processor time.
+        On vLLM, sending and indexing the prompt must not delay the first token. If the verifier has a head with its own
+        lookups, remote lookups gain little, and less in a large batch, so only a long answer is worth the CPU time.
         """
         is_on_gpu = self._state.model_of(session).capabilities.engine == VLLM
         if not (is_on_gpu and session.only_looks_up and session.is_auto):
