@@ -27,6 +27,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "ablation": Run("bench.speculation.ablation", "Gain from each part of the speculation policy, simulated"),
         "advise": Run("bench.speculation.advise", "Gains that `paceline advise` predicts, against served ones"),
         "continuation": Run("bench.speculation.continuation", "Speedup from drafting out of earlier responses"),
+        "history": Run("bench.speculation.history", "Speed of new questions with and without earlier answers"),
         "lookups": Run(
             "bench.speculation.lookups", "Lookups on agents' transcripts, beside suffix decoding", needs_make=True
         ),

@@ -2,15 +2,15 @@
 
 Lookups cost almost nothing, so they run first. The model runs only if it is expected to beat the best of them, and gets
 that guess as a hint: tokens on which both agree are more likely to be accepted, so it drafts further. The proposal with
-the higher expected gain is sent, under the name of the drafter that made it. When drafting ahead, the best lookup is
-one more path of the model's tree, and the verifier chooses.
+the higher expected gain is sent, under the name of the drafter that made it. Both gains follow from their drafters'
+records. When drafting ahead, the best lookup is one more path of the model's tree, and the verifier chooses.
 
 In rejection mode the choice is made before the model draws anything. A guardrail can cap or disable each of the
 drafters separately, and the others then compete without it.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from paceline.drafters.ahead.lookup_paths import LookupPaths
 from paceline.drafters.interface import (
@@ -31,18 +31,11 @@ from paceline.drafters.interface import (
     PrefillingDrafter,
     PrefillReport,
 )
-from paceline.drafters.lookups.ranking import GRADE_PRIORS
-from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
+from paceline.drafters.lookups.records import LookupRecords, SessionRecords
 from paceline.speculation.guesses import better, max_tokens_of, model_request
 from paceline.types.messages import EMPTY_PROPOSAL, PREDICTION, Proposal
 
 NAME = "auto"
-
-
-@dataclass(slots=True)
-class _Session:
-    session: DraftSession
-    acceptance: tuple[SessionAcceptance, ...]  # one per lookup
 
 
 class ChoiceDrafter:
@@ -63,8 +56,8 @@ class ChoiceDrafter:
         self._deferring = model if isinstance(model, DeferringDrafter) else None
         self._ahead = model if isinstance(model, AheadDrafter) and model.drafts_ahead else None
         self.drafts_ahead = self._ahead is not None
-        self._tables = tuple(AcceptanceTable(GRADE_PRIORS) for _ in lookups)
-        self._sessions: dict[str, _Session] = {}
+        self._records = LookupRecords()
+        self._sessions: dict[str, SessionRecords] = {}
         self._lookup_paths = LookupPaths(self._search_paths)
         self.model_id = (model or lookups[0]).model_id
         self.needs_features = model is not None and model.needs_features
@@ -96,7 +89,7 @@ class ChoiceDrafter:
             for lookup in self._lookups:
                 lookup.open(session)
             self._lookup_paths.open(session)
-            self._sessions[session.session_id] = _Session(session, tuple(table.new_session() for table in self._tables))
+            self._sessions[session.session_id] = SessionRecords(self._records, session.tokens)
 
     def close(self, session_id: str) -> None:
         if self._model is not None:
@@ -148,19 +141,18 @@ class ChoiceDrafter:
         requests = [request for request in requests if request.session_id in self._sessions]
         guesses = {}
         for request, *found in zip(requests, *(lookup.look_up(requests) for lookup in self._lookups), strict=True):
-            state = self._sessions[request.session_id]
-            for acceptance in state.acceptance:
-                acceptance.begin_round(state.session.tokens, request.base_len)
-            guesses[request.session_id] = _best_guess(request, found, state.acceptance)
+            records = self._sessions[request.session_id]
+            records.begin_round(request.base_len)
+            guesses[request.session_id] = _best_guess(request, found, records)
         return guesses
 
 
-def _best_guess(request: DraftRequest, found: Sequence[Lookup], views: Sequence[SessionAcceptance]) -> Guess:
+def _best_guess(request: DraftRequest, found: Sequence[Lookup], records: SessionRecords) -> Guess:
     best = None
-    for lookup, acceptance in zip(found, views, strict=True):
+    for lookup in found:
         if not lookup.proposal.tokens:
             continue
-        guess = _score(request, lookup, acceptance)
+        guess = _score(request, lookup, records)
         if best is None or guess.gain > best.gain or _is_preferred(guess, lookup, found):
             best = guess
     return best or Guess(found[0].proposal, 0, 0.0)
@@ -173,13 +165,13 @@ def _is_preferred(guess: Guess, lookup: Lookup, found: Sequence[Lookup]) -> bool
     return all(lookup.match_len >= other.match_len for other in found)
 
 
-def _score(request: DraftRequest, lookup: Lookup, acceptance: SessionAcceptance) -> Guess:
+def _score(request: DraftRequest, lookup: Lookup, records: SessionRecords) -> Guess:
     proposal, max_tokens = lookup.proposal, request.lookup_length(lookup.match_len)
     if request.proposer_limits:
         max_tokens = min(max_tokens, dict(request.proposer_limits).get(proposal.proposer_model_id, max_tokens))
     if len(proposal.tokens) > max_tokens:
         proposal = proposal.prefix(max_tokens)
-    confidence = acceptance.add_all(proposal.tokens, lookup.grades[: len(proposal.tokens)])
+    confidence = records.add(lookup.origin, proposal.tokens, lookup.grades)
     scored = Proposal(proposal.tokens, proposal.drafter, proposal.proposer_model_id, confidence, proposal.distributions)
     return Guess(scored, *request.prices.best_prefix(confidence))
 

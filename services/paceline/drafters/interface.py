@@ -216,6 +216,7 @@ class Lookup:
     proposal: Proposal
     match_len: int  # that it is based on, or 0
     grades: bytes = b""  # for each token, an index into ``lookups.ranking.GRADE_PRIORS``
+    origin: str = ""  # guesses of one origin share a record of their acceptance
 
 
 class LookupDrafter(Drafter, Protocol):

@@ -19,15 +19,20 @@ OFFSET_DECAY = 1 - 1 / 128  # per round
 
 
 class AcceptanceTable:
-    """Acceptance rates by bucket. ``priors`` lie strictly between 0 and 1."""
+    """Acceptance rates by bucket. ``priors`` lie strictly between 0 and 1. ``learning_rate`` is that of the offsets."""
 
-    def __init__(self, priors: Sequence[float]) -> None:
+    def __init__(
+        self, priors: Sequence[float], prior_weight: float = PRIOR_WEIGHT, learning_rate: float = OFFSET_LEARNING_RATE
+    ) -> None:
+        self.learning_rate = learning_rate
         self._priors = priors
+        self._prior_weight = prior_weight
         self._accepted = [0.0] * len(priors)
         self._seen = [0.0] * len(priors)
 
     def rate(self, bucket: int) -> float:
-        return (self._accepted[bucket] + PRIOR_WEIGHT * self._priors[bucket]) / (self._seen[bucket] + PRIOR_WEIGHT)
+        weight = self._prior_weight
+        return (self._accepted[bucket] + weight * self._priors[bucket]) / (self._seen[bucket] + weight)
 
     def add(self, bucket: int, *, accepted: bool) -> None:
         self._accepted[bucket] += accepted - self._accepted[bucket] / WINDOW_TOKENS
@@ -40,7 +45,8 @@ class AcceptanceTable:
 
     def rates(self, num_buckets: int) -> list[float]:
         buckets = zip(self._priors[:num_buckets], self._accepted, self._seen, strict=False)
-        return [(accepted + PRIOR_WEIGHT * prior) / (seen + PRIOR_WEIGHT) for prior, accepted, seen in buckets]
+        weight = self._prior_weight
+        return [(accepted + weight * prior) / (seen + weight) for prior, accepted, seen in buckets]
 
     def new_session(self) -> SessionAcceptance:
         self._accepted = [count * SESSION_DECAY for count in self._accepted]
@@ -81,7 +87,7 @@ class SessionAcceptance:
         self._drafts = []
 
     def observe(self, bucket: int, *, accepted: bool) -> None:
-        self._offset += OFFSET_LEARNING_RATE * (accepted - self.probability(bucket))
+        self._offset += self._table.learning_rate * (accepted - self.probability(bucket))
         self._table.add(bucket, accepted=accepted)
 
     def observe_counts(self, seen: Sequence[int], rejected: Sequence[int]) -> None:
@@ -95,7 +101,8 @@ class SessionAcceptance:
                 variance += num_seen * probability * (1 - probability)
                 self._table.add_counts(bucket, num_accepted, num_seen)
         # Damped, because single updates would have shrunk as the offset approached its goal.
-        change = OFFSET_LEARNING_RATE * error / (1 + OFFSET_LEARNING_RATE * variance)
+        learning_rate = self._table.learning_rate
+        change = learning_rate * error / (1 + learning_rate * variance)
         self._offset += max(-MAX_OFFSET_CHANGE, min(change, MAX_OFFSET_CHANGE))
 
     def add(self, token: int, bucket: int) -> float:

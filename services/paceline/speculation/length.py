@@ -24,7 +24,24 @@ _PRIORS = tuple(odds * level / (odds * level + 1 - level) for odds in _LOOKUP_OD
 _INITIAL_SHARES = (0.05, 0.1, 0.1, 0.1, 0.1, 0.1, 0.15, 0.3, 0.0)
 _ONLY_UNKNOWN = (0.0,) * _UNKNOWN + (1.0,)
 _SHARE_RATE = 1 / 64  # per drafted token
+_USUAL_SHARE_RATE = 1 / 256  # likewise, over all sessions
 _RECOVERY_RATE = 1 / 256  # per round, towards the initial shares: a model that is not run cannot show that it improved
+
+
+class _UsualShares:
+    """How often each level of confidence has occurred in recent sessions."""
+
+    def __init__(self) -> None:
+        self._shares = list(_INITIAL_SHARES)
+
+    def add(self, level: int) -> None:
+        self._shares[level] += _USUAL_SHARE_RATE
+
+    def for_new_session(self) -> list[float]:
+        """Never lower than the initial ones: a model that is not run could not correct an underestimate."""
+        total = sum(self._shares)
+        self._shares = [share / total for share in self._shares]
+        return list(max(self._shares, _INITIAL_SHARES, key=lambda shares: math.sumprod(shares, _LEVELS)))
 
 
 class LengthPolicy:
@@ -32,20 +49,24 @@ class LengthPolicy:
 
     def __init__(self) -> None:
         self._tables = {greedy: AcceptanceTable(_PRIORS) for greedy in (False, True)}
+        self._shares = {greedy: _UsualShares() for greedy in (False, True)}
 
     def new_session(self, session: SessionText) -> DraftLength:
-        return DraftLength(session, self._tables[session.sampling.greedy].new_session())
+        greedy = session.sampling.greedy
+        return DraftLength(session, self._tables[greedy].new_session(), self._shares[greedy])
 
 
 class DraftLength:
     """Decides the length of one session's drafts. Each round: ``begin``, ``add`` for every token, then ``trim``."""
 
-    def __init__(self, session: SessionText, acceptance: SessionAcceptance) -> None:
+    def __init__(self, session: SessionText, acceptance: SessionAcceptance, usual_shares: _UsualShares) -> None:
         self._session = session
         self._acceptance = acceptance
         self._rejects = session.sampling.rejects
         self._initial_shares = _ONLY_UNKNOWN if self._rejects else _INITIAL_SHARES
-        self._shares = list(self._initial_shares)  # how often each level of confidence occurs
+        self._usual_shares = usual_shares
+        # How often each level of confidence occurs.
+        self._shares = list(_ONLY_UNKNOWN) if self._rejects else usual_shares.for_new_session()
         self._update_level_stats()
 
     def begin(self, request: DraftRequest) -> None:
@@ -130,6 +151,8 @@ class DraftLength:
         if level == _UNKNOWN:
             self._initial_shares = _ONLY_UNKNOWN
             self._shares = list(_ONLY_UNKNOWN)
+        else:
+            self._usual_shares.add(level)
         self._shares[level] += _SHARE_RATE
         lookup = _NO_LOOKUP if not self._hint else _LOOKUP_AGREES if self._hint[0] == token else _LOOKUP_DIFFERS
         self._hint = self._hint[1:] if lookup == _LOOKUP_AGREES else ()

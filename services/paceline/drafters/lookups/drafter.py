@@ -135,7 +135,8 @@ class NgramDrafter:
         if best.match_len >= MIN_COPY_TOKENS:
             state.passage = _Passage(best.in_history, best.end, length, best.evidence)
         name = _SOURCES[best.in_history]
-        return Lookup(Proposal(draft, name, name, distributions=session.one_hot(draft)), best.evidence, grades)
+        proposal = Proposal(draft, name, name, distributions=session.one_hot(draft))
+        return Lookup(proposal, best.evidence, grades, _origin(best, history))
 
 
 class ContinuationDrafter(NgramDrafter):
@@ -145,6 +146,14 @@ class ContinuationDrafter(NgramDrafter):
 
     def __init__(self, history: CompletionHistory) -> None:
         super().__init__(history=history)
+
+
+def _origin(best: Vote, history: SessionHistory | None) -> str:
+    if history is None or not best.in_history:
+        return NGRAM
+    if history.is_repeat:
+        return "same prompt"
+    return "similar prompt" if best.evidence > best.match_len else CONTINUATION
 
 
 def _weigh(

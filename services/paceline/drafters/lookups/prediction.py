@@ -67,4 +67,6 @@ def _draft(session: DraftSession, alignment: Alignment, max_tokens: int) -> Look
     draft = session.prediction[alignment.next_span(max_tokens)]
     evidence = MATCH_WEIGHT * match_len + (START_CREDIT if match_len == position else 0)
     grades = _GRADES[evidence : evidence + len(draft)].ljust(len(draft), _GRADES[-1:])  # each token adds to the match
-    return Lookup(Proposal(draft, PREDICTION, PREDICTION, distributions=session.one_hot(draft)), evidence, grades)
+    return Lookup(
+        Proposal(draft, PREDICTION, PREDICTION, distributions=session.one_hot(draft)), evidence, grades, PREDICTION
+    )
