@@ -99,6 +99,7 @@ class SessionRecords:
             "resumed_at": len(self._resumed_tokens),
             "resumed": request.may_continue,
             **({} if request.route is None else {"route": asdict(request.route)}),
+            **({"purpose": request.purpose} if request.purpose else {}),
             **({"salted": True} if request.cache_salt else {}),
             **({"images": [image.describe() for image in fact.images]} if fact.images else {}),
             "billed": {

@@ -1,21 +1,25 @@
 """Detectors that compare a signal with its rule's limit. A signal is healthy when:
 
-acceptance     accepted / verified draft tokens, over a window of rounds, is at least the limit
-drift          the acceptance rate of a round's first draft token has not fallen to limit × its baseline
-calibration    the expected calibration error of that token's confidence is at most the limit
-latency        the time per token, in milliseconds, is at most the limit
-error_rate     the fraction of a window of responses that failed on the server side is at most the limit
-spending       the tokens committed or wasted as drafts in the last hour are at most the limit
+acceptance        accepted / verified draft tokens, over a window of rounds, is at least the limit
+drift             the acceptance rate of a round's first draft token has not fallen to limit × its baseline
+calibration       the expected calibration error of that token's confidence is at most the limit
+tokens_per_round  the median response of a window yields at least the limit, counting rounds without drafts too
+latency           the time per token, in milliseconds, is at most the limit
+error_rate        the fraction of a window of responses that failed on the server side is at most the limit
+spending          the tokens committed or wasted as drafts in the last hour are at most the limit
 """
 
+import statistics
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from paceline.guardrails.drift import DriftDetector
+from paceline.guardrails.drift import MAX_SESSIONS, DriftDetector
 from paceline.guardrails.readings import Finding, Reading
 from paceline.guardrails.rules import Rule
 from paceline.guardrails.state import Evidence
 from paceline.speculation.calibration import ece
+
+MIN_RESPONSE_TOKENS = 8  # a shorter response says little about its drafter
 
 
 class Detector(Protocol):
@@ -37,35 +41,53 @@ class Detector(Protocol):
 
 
 class WindowDetector:
-    """Computes a statistic over consecutive, non-overlapping windows of value pairs."""
+    """Computes a statistic over consecutive, non-overlapping windows of samples."""
 
     def __init__(
-        self, rule: Rule, pair: Callable[[Reading], Any], statistic: Callable[[Sequence[Any]], float | None]
+        self, rule: Rule, sample: Callable[[Reading], Any], statistic: Callable[[Sequence[Any]], float | None]
     ) -> None:
         self._rule = rule
-        self._pair = pair
+        self._sample = sample
         self._statistic = statistic
-        self._pairs: list[Any] = []
+        self._samples: list[Any] = []
 
     def add(self, reading: Reading, now: float) -> Finding | None:
         rule = self._rule
-        if pair := self._pair(reading):
-            self._pairs.append(pair)
-        if len(self._pairs) < rule.window:
+        if sample := self._sample(reading):
+            self._samples.append(sample)
+        if len(self._samples) < rule.window:
             return None
-        value = self._statistic(self._pairs) or 0.0
-        self._pairs = []
-        bad = value < rule.limit if rule.signal == "acceptance" else value > rule.limit
+        value = self._statistic(self._samples) or 0.0
+        self._samples = []
+        bad = value < rule.limit if rule.signal in {"acceptance", "tokens_per_round"} else value > rule.limit
         return Finding(bad, f"{rule.signal} is {value:.3g}, its limit {rule.limit:g}")
 
     def reset(self, *, suspect: bool) -> None:
-        self._pairs = []
+        self._samples = []
 
     def export(self, now: float) -> Evidence:
         return Evidence()
 
     def merge(self, evidence: Evidence, now: float) -> None:
         """Each replica fills its own windows, which are samples of the same traffic."""
+
+
+class _ResponseYields:
+    """Adds up each response's rounds, and returns its tokens per round when it ends."""
+
+    def __init__(self) -> None:
+        self._running: dict[str, tuple[int, int]] = {}  # tokens and rounds
+
+    def __call__(self, reading: Reading) -> float | None:
+        tokens, rounds = self._running.pop(reading.session, (0, 0))
+        if reading.failed is not None:
+            return tokens / rounds if tokens >= MIN_RESPONSE_TOKENS else None
+        if reading.should_gain and reading.seconds:  # a prefill has no drafts
+            tokens, rounds = tokens + reading.tokens, rounds + 1
+        self._running[reading.session] = tokens, rounds
+        if len(self._running) > MAX_SESSIONS:
+            del self._running[next(iter(self._running))]
+        return None
 
 
 class SpendingDetector:
@@ -113,7 +135,7 @@ def _ratio(pairs: Sequence[tuple[float, float]]) -> float:
     return sum(part for part, _ in pairs) / sum(whole for _, whole in pairs)
 
 
-_PAIRS: dict[str, Callable[[Reading], Any]] = {  # Each returns a falsy value for a reading to ignore.
+_SAMPLES: dict[str, Callable[[Reading], Any]] = {  # Each returns a falsy value for a reading to ignore.
     "acceptance": lambda reading: reading.verified and (reading.accepted, reading.verified),
     "calibration": lambda reading: (
         reading.verified and reading.confidence is not None and (reading.confidence, reading.accepted > 0)
@@ -124,6 +146,8 @@ _PAIRS: dict[str, Callable[[Reading], Any]] = {  # Each returns a falsy value fo
 
 
 def make_detector(rule: Rule, replica: str) -> Detector:
-    if rule.signal in _PAIRS:
-        return WindowDetector(rule, _PAIRS[rule.signal], ece if rule.signal == "calibration" else _ratio)
+    if rule.signal == "tokens_per_round":  # the median, since a repeated answer yields ten times as much as others
+        return WindowDetector(rule, _ResponseYields(), statistics.median)
+    if rule.signal in _SAMPLES:
+        return WindowDetector(rule, _SAMPLES[rule.signal], ece if rule.signal == "calibration" else _ratio)
     return DriftDetector(rule, replica) if rule.signal == "drift" else SpendingDetector(rule, replica)

@@ -8,15 +8,15 @@ A rule has one monitor for each target and drafter that it covers:
     probing    the limit is violated again   fired      confirmed
     probing    the signal is within it       watching   recovered
 
-Draft signals are attributed to the proposing model; the others aggregate all sessions in the rule's scope. A dry run
-reports decisions without applying them. Actions change only the speed of generation, never the tokens. Replicas act as
-one by merging what the others ``export`` (see ``state``).
+``attribution`` says which monitor a round counts for. A dry run reports decisions without applying them. Actions change
+only the speed of generation, never the tokens. Replicas act as one by merging what the others ``export`` (``state``).
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 
+from paceline.guardrails.attribution import DRAFT_SIGNALS, WHOLE_SESSIONS, attribute
 from paceline.guardrails.detectors import Detector, make_detector
 from paceline.guardrails.readings import Reading
 from paceline.guardrails.rules import Rule, RuleBook
@@ -33,7 +33,7 @@ from paceline.guardrails.state import (
 from paceline.guardrails.trial import Trial, VersionTrial
 from paceline.speculation.steering import ANY, CanaryStatus, FiredRule, Restriction, Scope, Steering, VersionOffer
 
-_DRAFT_SIGNALS = frozenset({"acceptance", "drift", "calibration"})
+_SESSION_SIGNALS = DRAFT_SIGNALS | {"tokens_per_round"}  # Their detectors may follow each session until it ends.
 _VERIFIER_SIGNALS = frozenset({"error_rate", "latency"})  # A verifier alone can violate these.
 
 
@@ -42,7 +42,7 @@ class GuardrailDecision:
     """A state change of a rule or canary. Field names are keys of audit records and webhook alerts."""
 
     rule: str
-    event: str  # fired, probing, confirmed, recovered; promoted, rolled_back; loaded, refused
+    event: str  # fired, probing, confirmed, recovered; promoted, rolled_back; loaded, refused, unmatched
     scope: Scope
     words: str
     guardrails: str  # The rule book's label.
@@ -110,7 +110,9 @@ class Guardrails:
     @property
     def steering(self) -> Steering:
         restrictions = tuple(
-            Restriction(monitor.scope, monitor.rule.k or 0, monitor.rule.instead)
+            Restriction(
+                monitor.scope, monitor.rule.k or 0, monitor.rule.instead, monitor.rule.drafter in WHOLE_SESSIONS
+            )
             for monitor in self._monitors.values()
             if monitor.last.phase == "fired"
             and monitor.rule.action in {"cap_k", "other_drafter", "off"}
@@ -121,7 +123,7 @@ class Guardrails:
     def drifted(self, session: Scope, proposer: str) -> bool:
         """Return whether a draft-signal rule on this proposer covers the session, has fired and has not recovered."""
         return any(
-            monitor.rule.signal in _DRAFT_SIGNALS and monitor.scope.covers(replace(session, drafter=proposer))
+            monitor.rule.signal in DRAFT_SIGNALS and monitor.scope.covers(replace(session, drafter=proposer))
             for monitor in self._monitors.values()
             if monitor.last.phase != "watching"
         )
@@ -132,6 +134,23 @@ class Guardrails:
             for _, monitor in sorted(self._monitors.items())
             if (last := monitor.last).phase != "watching"
         )
+
+    def idle_rules(self) -> set[str]:
+        """Return the names of the rules for which no round or response has counted."""
+        return {rule.name for rule in self.book.rules} - {name for name, _, _ in self._monitors}
+
+    def unmatched(self, drafters: Collection[str], tenants: Collection[str]) -> Iterator[GuardrailDecision]:
+        """Report each rule that names a drafter or a tenant other than these, a canary or a learned version."""
+        on_trial = (model for canary in self.book.canaries for model in (canary.candidate, canary.incumbent))
+        known = {ANY, "", *drafters, *on_trial, *(offer.model_id for offer in self._versions)}
+        for rule in self.book.rules:
+            problems = [
+                f"no worker offers the drafter {name}" for name in (rule.drafter, rule.instead) if name not in known
+            ]
+            if rule.tenant != ANY and rule.tenant not in tenants:
+                problems.append(f"no API key has the tenant {rule.tenant}")
+            if problems:
+                yield GuardrailDecision(rule.name, "unmatched", Scope(), "; ".join(problems), self.label)
 
     def canaries(self) -> tuple[CanaryStatus, ...]:
         return tuple(map(self._canary_status, self._trials.values()))
@@ -192,17 +211,9 @@ class Guardrails:
         scope = reading.scope
         if rule.tenant not in (ANY, scope.tenant) or rule.domain not in (ANY, scope.domain):
             return []
-        if rule.signal in _DRAFT_SIGNALS:
-            if reading.failed is not None:  # Under `auto`, several models have drafted for the session that ended.
-                return [monitor for monitor in self._monitors.values() if monitor.rule.name == rule.name]
-            covered = rule.drafter in (ANY, reading.proposer, reading.drafter, reading.selected)
-            drafter = reading.proposer if covered else ""
-        elif rule.drafter == ANY:
-            drafter = ANY
-        elif rule.drafter in (scope.drafter, reading.selected):
-            drafter = scope.drafter
-        else:
-            drafter = (reading.proposer or scope.drafter) if rule.drafter in (reading.proposer, reading.drafter) else ""
+        if reading.failed is not None and rule.signal in _SESSION_SIGNALS:  # Several models may have drafted for it.
+            return [monitor for monitor in self._monitors.values() if monitor.rule.name == rule.name]
+        drafter = attribute(rule, reading)
         return [self._monitor(rule, scope.model, drafter)] if drafter else []
 
     def _monitor(self, rule: Rule, model: str, drafter: str) -> _Monitor:

@@ -22,6 +22,8 @@ class Reading:
     seconds: float = 0.0  # Since the previous round; 0 for the first round, which includes the prefill.
     failed: bool | None = None
     selected: str = ""  # The name of the session's drafter, which differs from ``drafter`` under `auto`.
+    head: str = ""  # The model id of the verifier's head.
+    should_gain: bool = True  # False if the request or a large batch may have ruled out drafts.
 
 
 class Finding(NamedTuple):

@@ -1,5 +1,6 @@
 """Schema of the guardrails file."""
 
+import difflib
 import hashlib
 import re
 from typing import Literal, Self
@@ -8,13 +9,19 @@ from pydantic import Field, field_validator, model_validator
 
 from paceline.config.base import StrictConfig, VersionedConfig
 from paceline.config.loading import expand_env, load, parse, read_config
-from paceline.speculation.steering import ANY
+from paceline.speculation.steering import ALL_LOOKUPS, ANY
 from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import FORMAT_VERSION_KEY
+from paceline.types.messages import HEAD
+from paceline.types.requests import TENANT_PATTERN
+from paceline.types.workers import AUTO, FALLBACK
 
 FORMAT_VERSION = 1
 _NAME = r"^[\w.-]{1,64}$"
 _NO_VERSION = "none"
+MODEL_DRAFTERS = ("model", "dspark", "dflash", "eagle3", "mtp")
+DRAFTER_NAMES = (AUTO, FALLBACK, HEAD, *ALL_LOOKUPS, *MODEL_DRAFTERS)
+_MISSPELLING_SIMILARITY = 0.75
 
 
 class Rule(StrictConfig):
@@ -23,12 +30,12 @@ class Rule(StrictConfig):
     never_blank = ("drafter", "tenant")
 
     name: str = Field(pattern=_NAME)
-    signal: Literal["acceptance", "drift", "calibration", "latency", "error_rate", "spending"]
+    signal: Literal["acceptance", "drift", "calibration", "tokens_per_round", "latency", "error_rate", "spending"]
     limit: float = Field(gt=0)
     drafter: str = ANY  # A drafter name or a draft model id.
     tenant: str = ANY
     domain: str = ANY
-    window: int = Field(500, ge=10, le=10_000)  # In rounds; in responses for error_rate.
+    window: int = Field(500, ge=10, le=10_000)  # In rounds; in responses for tokens_per_round and error_rate.
     action: Literal["alert", "cap_k", "other_drafter", "off", "roll_back"] = "alert"
     k: int | None = Field(None, ge=1, le=64)
     instead: str = ""
@@ -40,11 +47,30 @@ class Rule(StrictConfig):
     def _off(cls, action: object) -> object:
         return "off" if action is False else action  # YAML parses a bare `off` as false.
 
+    @field_validator("drafter", "instead")
+    @classmethod
+    def _spelt_correctly(cls, name: str) -> str:
+        """Only a router knows the model ids. They have digits or punctuation, unlike a misspelt drafter name."""
+        word = name.strip().lower()
+        if name not in DRAFTER_NAMES and (word.isalpha() or word in DRAFTER_NAMES):
+            for meant in difflib.get_close_matches(word, DRAFTER_NAMES, 1, _MISSPELLING_SIMILARITY):
+                raise ValueError(f"no drafter is named {name!r}; write {meant!r}")
+        return name
+
+    @field_validator("tenant")
+    @classmethod
+    def _possible_tenant(cls, tenant: str) -> str:
+        if tenant != ANY and not re.fullmatch(TENANT_PATTERN, tenant):
+            raise ValueError("no tenant can have this name; use up to 64 letters, digits, dots, dashes and underscores")
+        return tenant
+
     @model_validator(mode="after")
     def _fits(self) -> Self:
         if (self.action == "cap_k") != (self.k is not None) or (self.action == "other_drafter") != bool(self.instead):
             raise ValueError("set `k` with the action cap_k, `instead` with other_drafter, and neither with others")
-        if self.signal not in {"latency", "spending"} and self.limit >= 1:
+        if self.signal == "tokens_per_round" and self.limit <= 1:
+            raise ValueError("the rule needs a limit above 1, because a round without drafts yields one token")
+        if self.signal not in {"tokens_per_round", "latency", "spending"} and self.limit >= 1:
             raise ValueError(f"the rule needs a limit below 1, because {self.signal} is a fraction")
         return self
 

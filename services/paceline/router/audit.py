@@ -114,6 +114,8 @@ class Auditor:
                 records += session.records.round(fact.committed, fact.pairing, fact.since_s, now)
                 if fact.placement is not None and fact.placement.timing.image_us:
                     records[-1]["image_us"] = fact.placement.timing.image_us
+                if fact.is_crowded:
+                    records[-1]["crowded"] = True
                 sessions.append(session)
         if not records:
             return

@@ -5,7 +5,7 @@ import logging
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 
@@ -23,6 +23,8 @@ from paceline.runtime.reloader import Reloader
 from paceline.speculation.steering import Scope, Steering
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import RequestFact, RoundFact
+from paceline.types.params import SpeculationMode
+from paceline.types.requests import EVALUATION
 
 log = logging.getLogger(__name__)
 
@@ -30,10 +32,10 @@ INTERVAL_S = 0.5  # between checks of the file, and between exchanges with each 
 SYNC_TIMEOUT_S = 3.0  # for the exchanges at start-up and shutdown
 MAX_QUEUED_ALERTS = 64
 ALERT_DELAYS_S = (0.0, 0.5, 2.0, 8.0, 30.0)  # before each attempt
+NAME_CHECK_REQUESTS = 20  # served before the names in new rules are checked, so that the workers have joined
 RULES_KEY = "rules"
-_ALERT_LEVELS = dict.fromkeys(("fired", "recovered", "promoted", "rolled_back"), logging.WARNING) | {
-    "refused": logging.ERROR
-}
+_ALERT_LEVELS = dict.fromkeys(("fired", "recovered", "promoted", "rolled_back"), logging.WARNING)
+_ALERT_LEVELS |= dict.fromkeys(("refused", "unmatched"), logging.ERROR)
 
 
 def check_guardrails(config: RouterConfig) -> None:
@@ -50,6 +52,7 @@ def check_guardrails(config: RouterConfig) -> None:
 class _Session:
     fact: RequestFact
     scope: Scope
+    should_gain: bool
     drafter: str = ""
     num_rounds: int = 0
 
@@ -60,6 +63,7 @@ class GuardrailMonitor:
     Args:
         steer: applies a Steering. It runs as a separate callback, never within a round.
         on_decision: receives each decision of this replica and the id of the session that triggered it.
+        known_names: returns the names and model ids of the workers' drafters, and the tenants of the API keys.
     """
 
     def __init__(
@@ -68,6 +72,7 @@ class GuardrailMonitor:
         *,
         steer: Callable[[Steering], None],
         on_decision: Callable[[GuardrailDecision, str], None],
+        known_names: Callable[[], tuple[Collection[str], Collection[str]]],
     ) -> None:
         self._replica = uuid.uuid4().hex[:12]
         self.guardrails = Guardrails(self._replica)
@@ -75,6 +80,8 @@ class GuardrailMonitor:
         self._path = config.guardrails_file
         self._steer = steer
         self._on_decision = on_decision
+        self._known_names = known_names
+        self._num_served = 0  # requests since the rules were loaded
         self._loaded_at = 0.0  # when the rules in force were read from a file, by any replica; 0 if there are none
         self._refusal = ""  # why the file is invalid
         self._webhook = ""
@@ -153,6 +160,8 @@ class GuardrailMonitor:
             committed.confidence[0] if committed.confidence else None,
             fact.since_s if session.num_rounds else 0.0,
             selected=session.drafter,
+            head=fact.pairing.head_model,
+            should_gain=session.should_gain and not fact.is_crowded,
         )
         session.num_rounds += 1
         if decisions := self.guardrails.add(reading, now):
@@ -166,6 +175,9 @@ class GuardrailMonitor:
             self._sessions.pop(fact.session_id, None)
             reading = Reading(fact.session_id, session.scope, session.drafter, failed=fact.failed)
             self._apply(self.guardrails.add(reading, time.time()), fact.session_id)
+            self._num_served += bool(session.num_rounds)
+            if session.num_rounds and self._num_served == NAME_CHECK_REQUESTS:
+                self._apply(list(self.guardrails.unmatched(*self._known_names())))
 
     def _apply(self, decisions: Sequence[GuardrailDecision], session_id: str = "") -> None:
         for decision in decisions:
@@ -192,6 +204,7 @@ class GuardrailMonitor:
 
     def _load(self, book: RuleBook, loaded_at: float) -> None:
         self._loaded_at = loaded_at
+        self._num_served = 0
         self._apply(self.guardrails.load(book))
 
     async def _refuse(self, error: InvalidRequest) -> None:
@@ -298,4 +311,7 @@ def _parse_saved(entries: dict[str, bytes]) -> SavedRules | None:
 
 
 def _new_session(fact: RequestFact) -> _Session:
-    return _Session(fact, Scope("", fact.model, fact.request.tenant, fact.request.domain))
+    request = fact.request
+    is_plain = request.speculation.mode is SpeculationMode.OFF or request.speculation.max_draft_tokens == 0
+    should_gain = not is_plain and request.purpose != EVALUATION
+    return _Session(fact, Scope("", fact.model, request.tenant, request.domain), should_gain)

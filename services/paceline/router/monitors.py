@@ -1,6 +1,6 @@
 """Passes request events to the audit log, the guardrails and the learner, if they are configured."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from paceline.audit.writer import AuditWriter
 from paceline.config.router import RouterConfig
@@ -25,6 +25,7 @@ class Monitors:
         spans: RouterSpans,
         *,
         steer: Callable[[Steering], None],
+        known_names: Callable[[], tuple[Collection[str], Collection[str]]],
     ) -> None:
         self._spans = spans
         self._config_hash = config_hash(config)
@@ -36,7 +37,7 @@ class Monitors:
         self._has_rules = bool(config.guardrails_file)
         self.learning: LearningMonitor | None = None
         if config.guardrails_file or config.learn_folder:
-            self._guard = GuardrailMonitor(config, steer=steer, on_decision=self._on_decision)
+            self._guard = GuardrailMonitor(config, steer=steer, on_decision=self._on_decision, known_names=known_names)
             if config.learn_folder:
                 self.learning = LearningMonitor(config.learn_folder, router_id, self._guard)
         self._controls = [monitor for monitor in (self._guard, self.learning) if monitor is not None]

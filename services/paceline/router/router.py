@@ -136,7 +136,13 @@ class Router:
         self._workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=config.reconnect_max_s)
         self._routes = RouteTable(config, self._workers) if config.routes_file else None
         self._storage = TenantStorage(config, keys)
-        self._monitors = Monitors(config, self.router_id, self._spans, steer=self._steer)
+        self._monitors = Monitors(
+            config,
+            self.router_id,
+            self._spans,
+            steer=self._steer,
+            known_names=lambda: (self._workers.drafter_names(), keys.tenants),
+        )
         span_observers = tuple(self._spans.observers)
         telemetry = [best_effort(observer) for observer in (*span_observers, on_round) if observer is not None]
         self._queue = FairQueue(config.max_sessions, config.max_waiting, _latency_targets(config))

@@ -1,10 +1,11 @@
 """Guardrail decisions as the rounds apply them: draft length limits, fallback drafters and canary splits.
 
 Drafters are identified by model id. The ``auto`` drafter has the id of the draft model that it wraps, but that model
-and each of its lookups are restricted separately.
+and each of its lookups can be restricted separately.
 """
 
 import hashlib
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from paceline.types.messages import PREDICTION
@@ -12,6 +13,7 @@ from paceline.types.params import MAX_DRAFT_TOKENS
 
 ANY = "*"
 LOOKUP_MODELS = ("ngram", "continuation")  # the model ids of the lookups within `auto`
+ALL_LOOKUPS = (*LOOKUP_MODELS, PREDICTION)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +41,7 @@ class Restriction:
     scope: Scope
     max_k: int
     fallback: str = ""
+    includes_lookups: bool = False  # of the sessions that use the scope's draft model or head
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,17 +95,29 @@ class Steering:
         excluded = self.deprioritised(session_id)
         return [offer.model_id for offer in self.versions if offer.covers(session) and offer.model_id not in excluded]
 
-    def strictest(self, session: Scope) -> Restriction | None:
-        covering = (limit for limit in self.restrictions if limit.scope.covers(session))
+    def strictest(self, session: Scope, models: Sequence[str] = ()) -> Restriction | None:
+        """``models`` are those that draft for the session beside a lookup, if ``session.drafter`` is one."""
+        covering = (
+            limit
+            for limit in self.restrictions
+            if limit.scope.covers(session)
+            or (limit.includes_lookups and any(limit.scope.covers(replace(session, drafter=model)) for model in models))
+        )
         return min(covering, key=lambda limit: (limit.max_k, not limit.fallback), default=None)
 
-    def limits(self, session: Scope, *, with_lookups: bool, with_prediction: bool = False) -> DraftLimits:
-        """Return the limits on the session's draft model and, for ``auto``, on its lookups."""
+    def limits(
+        self, session: Scope, *, with_lookups: bool, with_prediction: bool = False, head: str = ""
+    ) -> DraftLimits:
+        """Return the limits on the session's draft model and, for ``auto``, on its lookups. ``head`` is a model id."""
         if not self.restrictions:
             return UNLIMITED
-        lookups = (*LOOKUP_MODELS, PREDICTION) if with_prediction else LOOKUP_MODELS
+        lookups = ALL_LOOKUPS if with_prediction else LOOKUP_MODELS
         proposers = dict.fromkeys((session.drafter, *(lookups if with_lookups else ())))
-        found = {model: limit for model in proposers if (limit := self.strictest(replace(session, drafter=model)))}
+        found = {}
+        for model in proposers:
+            beside = (session.drafter, head) if model in ALL_LOOKUPS else ()
+            if limit := self.strictest(replace(session, drafter=model), beside):
+                found[model] = limit
         max_k = max(found[model].max_k if model in found else MAX_DRAFT_TOKENS for model in proposers)
         return DraftLimits(
             max_k,

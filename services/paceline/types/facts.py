@@ -115,6 +115,7 @@ class RoundFact:
     ahead: AheadOutcome | None = None  # None unless the session is drafted ahead
     hidden_draft_us: int = 0  # estimated draft time that a hit saved
     late_score: LateDraftScore | None = None
+    is_crowded: bool = False  # the batch was so large that even good drafts may not have paid
     placement: VerifierChange | None = None  # set in the first round on a verifier, and in one that was lost with it
 
 

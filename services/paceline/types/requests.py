@@ -16,6 +16,7 @@ from paceline.types.static_frozen import static_frozen_dataclass
 ContentPolicy = Literal["text", "ids", "hashes"]
 ChatEnding = Literal["continued", "closed"]  # the state of the last message, if no generation prompt follows it
 DOMAIN, PROMPT_VERSION = "paceline.domain", "paceline.prompt_version"  # keys of baggage
+PURPOSE, EVALUATION = "paceline.purpose", "eval"  # a key of baggage, and its value in the requests of `paceline eval`
 TENANT_PATTERN = r"[A-Za-z0-9._-]{1,64}"
 DEFAULT_TENANT = "default"  # of a router without API keys
 REPLAY_OF, REPLAY_CONTENT = "paceline.replay_of", "paceline.replay_content"  # the original's id and content policy
@@ -244,6 +245,11 @@ class Request:
     def domain(self) -> str:
         """The caller's label for the kind of text, used by guardrails."""
         return self.baggage.get(DOMAIN, "")
+
+    @property
+    def purpose(self) -> str:
+        """The caller's label for requests that are not its usual traffic."""
+        return self.baggage.get(PURPOSE, "")
 
     @property
     def scope_salt(self) -> str:

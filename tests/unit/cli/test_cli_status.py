@@ -301,5 +301,8 @@ def test_learning_is_shown_as_text_in_the_summary_and_the_details(web: str, monk
 def test_status_explains_each_mode():
     rounds = played("verifier v", "drafter d", "submit s mode=auto", "opened s").rounds
     [line] = mode_lines({"stats": {"modes": [asdict(mode) for mode in rounds.modes()]}})
-    assert line == "mode of ngram on v: waiting for drafts with 1 request, to measure its speed"
+    assert (
+        line == "mode of ngram on v for requests with the drafter ngram: "
+        "waiting for drafts with 1 request, to measure its speed"
+    )
     assert not mode_lines({"stats": {}})  # an older router

@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 from paceline.drafters.choice import ChoiceDrafter, FeatureChoiceDrafter, create_auto_drafter
-from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features, SharedDrafter
+from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features, Guess, SharedDrafter
 from paceline.drafters.lookups.drafter import ContinuationDrafter, NgramDrafter
 from paceline.drafters.lookups.history import CompletionHistory
+from paceline.speculation.guesses import better
 from paceline.speculation.length import LengthPolicy
 from paceline.speculation.pricing import Prices
 from paceline.types.messages import Proposal
@@ -74,9 +75,9 @@ class FeatureOracle(Oracle):
 class Written:
     """Generates a known text round by round from a drafter's proposals."""
 
-    def __init__(self, drafter: ChoiceDrafter, text: Sequence[int], name: str = "auto") -> None:
+    def __init__(self, drafter: ChoiceDrafter, text: Sequence[int], name: str = "auto", prompt_len: int = 8) -> None:
         self.drafter, self.text = drafter, list(text)
-        start = opening(tokens=self.text[:8], sampling=SamplingParams(max_tokens=100_000), drafter=name)
+        start = opening(tokens=self.text[:prompt_len], sampling=SamplingParams(max_tokens=100_000), drafter=name)
         self.session = DraftSession.opened(start, name)
         drafter.open(self.session)
         self.proposals: list[Proposal] = []
@@ -130,6 +131,45 @@ def test_an_earlier_completion_is_reused() -> None:
     again = Written(choice, text).run(280)
     assert again.share("continuation") > 0.9
     assert again.tau > 6 > first.tau
+
+
+def test_similar_answers_that_keep_failing_lose_to_the_model_and_repeats_keep_their_gain() -> None:
+    rng = random.Random(7)
+    template, phrases = random_text(40), [[rng.randrange(10**4) for _ in range(3)] for _ in range(4)]
+    model = Oracle([], 0.8)
+    choice = create_auto_drafter(model, NgramDrafter(history=CompletionHistory()))
+
+    def answer(text: list[int]) -> Written:
+        model.text = text
+        written = Written(choice, text, prompt_len=len(template) + 1).run(len(text) - 8)
+        choice.close("s")
+        return written
+
+    def new_text(question: int) -> list[int]:
+        """Familiar phrases, each followed by something new."""
+        parts = ([*rng.choice(phrases), *(rng.randrange(10**4, 10**6) for _ in range(3))] for _ in range(4))
+        return [
+            *template,
+            question,
+            *(token for part in parts for token in part),
+            *range(10**6 + 20 * question, 10**6 + 20 * question + 20),
+        ]
+
+    texts = [new_text(question) for question in range(100, 130)]
+    answers = [answer(text) for text in texts]
+    assert sum(written.share("continuation") for written in answers[5:]) / 25 < 0.1
+    repeated = answer(texts[3])
+    assert {proposal.drafter for proposal in repeated.proposals[:-1]} == {"continuation"}  # the last reaches its end
+    assert repeated.tau > 6
+
+
+def test_a_guess_that_the_model_contradicts_loses_its_confidence() -> None:
+    request = DraftRequest("s", 1, 4, prices=Prices(TOKEN_S, (ROW_S,)))
+    guessed = Proposal((1, 2, 3, 4), "continuation", "continuation", (0.6, 0.9, 0.9, 0.9))
+    guess = Guess(guessed, *request.prices.best_prefix(guessed.confidence))
+    agreeing_draft, other_draft = (Proposal((token,), "model", "m", (0.9,)) for token in (1, 9))
+    assert better(request, other_draft, guess) == other_draft
+    assert better(request, agreeing_draft, guess).confidence == (0.9,) * 4
 
 
 def test_novel_text_uses_the_model() -> None:

@@ -17,11 +17,12 @@ from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN
 from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans
+from paceline.types.capabilities import Capabilities
 from paceline.types.errors import NotFound
 from paceline_client import AsyncClient
 
 from tests.unit.router.router_kit import cluster
-from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier
+from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier, VerifierScript
 from tests.unit.telemetry.telemetry_collector import Collector, collecting
 from tests.waiting import FOREVER_S, PATIENCE_S, until
 
@@ -44,7 +45,8 @@ async def watched(
         telemetry_config = {"otlp_endpoint": collector.endpoint, "slow_s": FOREVER_S, **(telemetry or {})}
         tracing = setup(Telemetry.model_validate(telemetry_config), "router", "i")
         spans = OtelRouterSpans(tracing) if tracing.enabled else None
-        async with cluster([ScriptedVerifier()], drafts or [ScriptedDraft()], spans, audit=audit, **settings) as router:
+        verifier = ScriptedVerifier(VerifierScript(capabilities=Capabilities()))
+        async with cluster([verifier], drafts or [ScriptedDraft()], spans, audit=audit, **settings) as router:
             server = grpc_ingress(router, OPEN, "127.0.0.1", 0, max_calls=256, shared=False)
             address = f"127.0.0.1:{await server.start()}"
             try:

@@ -81,7 +81,7 @@ class Traffic:
 def test_a_drifting_drafter_is_disabled_until_a_probe_succeeds() -> None:
     traffic = Traffic(DRIFT)
     assert (traffic.run(20, 0.6), traffic.run(6, 0.01)) == ("", "fired")
-    assert traffic.guardrails.steering.restrictions == (Restriction(Scope("small", "big"), 0),)
+    assert traffic.guardrails.steering.restrictions == (Restriction(Scope("small", "big"), 0, includes_lookups=True),)
     traffic.now += 60
     assert traffic.run(4, 0.01) == "probing confirmed"
     traffic.load(DRIFT.replace("1,", "2,", 1))
@@ -180,12 +180,10 @@ def test_a_canary_whose_sessions_alone_fail_is_rolled_back() -> None:
 
 
 @pytest.mark.parametrize("signal", ["acceptance, limit: 0.3", "latency, limit: 1"])
-@pytest.mark.parametrize("drafter", ["ngram", "auto"])
-def test_a_rule_under_auto_restricts_the_drafter_that_it_names(signal: str, drafter: str) -> None:
-    traffic = Traffic(f"{{version: 1, rules: [{{name: it, signal: {signal}, drafter: {drafter}, action: off}}]}}")
+def test_a_rule_under_auto_restricts_only_the_lookup_that_it_names(signal: str) -> None:
+    traffic = Traffic(f"{{version: 1, rules: [{{name: it, signal: {signal}, drafter: ngram, action: off}}]}}")
     assert traffic.run(20, 0.0, drafter="ngram", proposer="ngram", selected="auto") == "fired"
-    restricted = "small" if (drafter, signal[0]) == ("auto", "l") else "ngram"
-    assert traffic.guardrails.steering.limits(SCOPE, with_lookups=True).by_proposer == ((restricted, 0),)
+    assert traffic.guardrails.steering.limits(SCOPE, with_lookups=True).by_proposer == (("ngram", 0),)
 
 
 # Shared state ---------------------------------------------------------------------------------------------------------

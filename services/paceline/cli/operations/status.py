@@ -210,8 +210,13 @@ def unused_drafter_lines(counters: Any) -> list[str]:
 def mode_lines(counters: Any) -> list[str]:
     match counters:
         case {"stats": {"modes": [*modes]}}:
-            return ["mode of {drafter} on {verifier}: {explanation}".format_map(mode) for mode in modes]
+            return [_mode_line(mode) for mode in modes]
     return []
+
+
+def _mode_line(mode: dict[str, str]) -> str:
+    requests = f" for requests with {mode['requests']}" if "requests" in mode else ""  # release 0.6.0 does not say
+    return f"mode of {mode['drafter']} on {mode['verifier']}{requests}: {mode['explanation']}"
 
 
 def audit_lines(counters: Any) -> list[str]:

@@ -1,7 +1,5 @@
 """``paceline guardrails``."""
 
-from collections import defaultdict
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -10,12 +8,13 @@ from paceline.audit.filters import parse_since
 from paceline.audit.reading import AuditedResponse, read_events
 from paceline.audit.records import Record
 from paceline.cli.provenance import render
-from paceline.guardrails.guardrails import GuardrailDecision, Guardrails
+from paceline.guardrails.guardrails import Guardrails
 from paceline.guardrails.readings import Reading
-from paceline.guardrails.rules import RuleBook, read_rules
+from paceline.guardrails.rules import read_rules
 from paceline.speculation.steering import Scope
 from paceline.terminal.errors import handle_cli_errors
 from paceline.terminal.table import table
+from paceline.types.requests import EVALUATION
 
 _COLUMNS = ("name", "signal", "limit", "drafter", "tenant", "domain", "action")
 
@@ -47,24 +46,23 @@ def check(file: str) -> None:
 @handle_cli_errors
 def test_rules(*, file: str, against: Path, since: str | None) -> None:
     """Print the decisions that FILE would have made. Its actions do not alter the replayed traffic."""
+    book = read_rules(file)
+    routers: dict[str, Guardrails] = {}  # each router's log is evaluated alone
     readings = fired = 0
-    for time_s, decisions in replayed(read_rules(file), against, parse_since(since)):
-        readings += 1
-        for decision in decisions:
-            fired += decision.event == "fired"
-            click.echo(f"{render.format_time(time_s)}  {decision}")
+    since_s = parse_since(since)
+    for response, record in read_events(against, lambda request: request["time"] >= since_s):
+        if (router := response.router.get("router", "")) not in routers:
+            routers[router] = Guardrails()
+            routers[router].load(book)
+        if record["kind"] in {"round", "end"}:
+            readings += 1
+            for decision in routers[router].add(_reading(response, record), record["time"]):
+                fired += decision.event == "fired"
+                click.echo(f"{render.format_time(record['time'])}  {decision}")
+    for rule in book.rules:
+        if all(rule.name in guardrails.idle_rules() for guardrails in routers.values()):
+            render.warn(f"{rule.name} matched none of this traffic; check its drafter, tenant and domain")
     click.echo(f"rounds and requests: {readings}; rules fired: {fired}")
-
-
-def replayed(book: RuleBook, folder: Path, since: float = 0.0) -> Iterator[tuple[float, list[GuardrailDecision]]]:
-    """Yield the time and decisions of each round and finished request. Each router's log is evaluated alone."""
-    routers: dict[str, Guardrails] = defaultdict(Guardrails)
-    for response, record in read_events(folder, lambda request: request["time"] >= since):
-        guardrails = routers[response.router.get("router", "")]
-        if record["kind"] == "request":
-            guardrails.load(book)
-        elif record["kind"] in {"round", "end"}:
-            yield record["time"], guardrails.add(_reading(response, record), record["time"])
 
 
 def _reading(response: AuditedResponse, record: Record) -> Reading:
@@ -75,6 +73,7 @@ def _reading(response: AuditedResponse, record: Record) -> Reading:
         return Reading(record["session"], scope, drafter, failed=record.get("fault", False))
     drafted, verified, accepted = record.get("drafts", (0, 0, 0))
     permille = record.get("permille")
+    is_plain = request.get("speculation") == "off" or request.get("max_draft_tokens") == 0
     return Reading(
         record["session"],
         scope,
@@ -87,4 +86,6 @@ def _reading(response: AuditedResponse, record: Record) -> Reading:
         permille[0] / 1000 if permille else None,
         record["us"] / 1e6 if record["index"] > request["resumed_at"] else 0.0,
         selected=response.pairing.get("drafter", ""),
+        head=response.pairing.get("head_model", ""),
+        should_gain=not (is_plain or request.get("purpose") == EVALUATION or record.get("crowded")),
     )

@@ -108,6 +108,7 @@ class ModeState:
     drafter: str  # model id
     mode: str  # ahead, waiting or plain
     explanation: str
+    requests: str  # which of them, such as "the drafter auto"
 
 
 @dataclass(frozen=True, slots=True)

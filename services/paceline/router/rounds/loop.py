@@ -177,6 +177,7 @@ class RoundLoop:
                 fact.expected_cached_tokens = verifier.expected_cached_tokens
                 fact.draft_worker = draft.worker if draft else ""
                 fact.missed_draft = slot.is_missed
+                fact.is_crowded = cohorts.is_crowded
                 if slot.ahead_since_round and verdict.drafter != NGRAM:
                     fact.ahead = _HIT if tree_lease else _MISS if slot.has_tree(len(session.tokens)) else _ABSENT
                 if tree_lease:

@@ -141,10 +141,10 @@ class Rounds:
 
     def modes(self) -> tuple[ModeState, ...]:
         return tuple(
-            ModeState(address, drafter.model_id or drafter.name, choice.mode.value, choice.explain())
+            ModeState(address, drafter.model_id or drafter.name, choice.mode.value, choice.explain(), requests)
             for address, modes in self._state.modes.items()
             if self.workers.verifiers[address].up
-            for (drafter, _), choice in modes.choices.items()
+            for drafter, requests, choice in modes.describe_choices()
         )
 
     def next_deadline(self) -> float | None:

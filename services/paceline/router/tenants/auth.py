@@ -83,6 +83,10 @@ class Keys:
         self.tenants_with_budgets = _tenants_with_budgets(callers or {})
         self.rate_store: RateStore | None = None
 
+    @property
+    def tenants(self) -> set[str]:
+        return {caller.tenant for caller in ((ANONYMOUS,) if self._callers is None else self._callers.values())}
+
     def authenticate(self, headers: Mapping[str, str]) -> Caller:
         """Identify the caller, or raise Unauthenticated. If no key is required, the header is not even parsed."""
         if self._callers is None:

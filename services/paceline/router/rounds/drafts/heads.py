@@ -42,5 +42,5 @@ def draft_sources(
         remote = None
     max_lookups = 0
     if max_drafts and requested_k is None and spec.drafter in {"", AUTO}:
-        max_lookups = steering.limits(replace(scope, drafter=NGRAM), with_lookups=False).max_k
+        max_lookups = steering.limits(replace(scope, drafter=NGRAM), with_lookups=False, head=scope.drafter).max_k
     return DraftSources(max_drafts, limits.fallback or remote, max_lookups)

@@ -222,4 +222,6 @@ class DraftPlacement:
     def _limits(self, session: Session, address: str, drafter: DrafterInfo) -> DraftLimits:
         scope = Scope(drafter.model_id, session.model.model_id, session.spec.tenant, session.spec.domain)
         with_lookups = self._state.workers.draft_workers[address].info.has_lookups(drafter)
-        return self._steering.limits(scope, with_lookups=with_lookups, with_prediction=bool(session.spec.prediction))
+        head = session.model.head.model_id if session.model.head is not None and with_lookups else ""
+        has_prediction = bool(session.spec.prediction)
+        return self._steering.limits(scope, with_lookups=with_lookups, with_prediction=has_prediction, head=head)

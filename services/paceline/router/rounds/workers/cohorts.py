@@ -27,6 +27,7 @@ STAGGER_STEPS = 0.5  # minimum gap between the two cohorts' batches; closer ones
 REGROUP_STEPS = 2.0  # verify steps that a round waits for its cohort's last batch, which may be queued behind a prefill
 DEADLINE_STEPS = 3.0  # verify steps that a round waits for drafts; later drafts would rarely pay off
 DEADLINE_SLACK_S = 0.05  # added for scheduling delays, which do not shrink with the model
+CROWDED_DRAFT_TOKENS, CROWDED_SLOWDOWN = 3, 1.5  # a batch is crowded if drafts of this length slow its step so much
 
 
 @dataclass(slots=True)
@@ -94,6 +95,7 @@ class Cohorts:
         self.curve = curve or CostCurve()
         self.draft_s = Ema()  # draft request latency; batches that waited for none count as 0
         self.network_s = Ema()  # round trip to the verifier, excluding the time spent there
+        self.is_crowded = False  # in the last step
         self._draft_deadline_s = draft_deadline_s
         self._rows_per_session = Ema()
         self._cohorts = (_Cohort(), _Cohort())
@@ -300,3 +302,5 @@ class Cohorts:
             self.curve.observe(num_rows, duration_s)
         if is_decode:
             self._rows_per_session.add(num_rows / num_sessions)
+        drafted_s = self.curve.seconds(num_sessions * (1 + CROWDED_DRAFT_TOKENS))
+        self.is_crowded = num_sessions > 1 and drafted_s > CROWDED_SLOWDOWN * self.curve.seconds(num_sessions)

@@ -4,7 +4,8 @@ Speeds count all requests of the verifier, because all of them wait when some do
 which no mode shortens.
 """
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 
 from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.workers.cohorts import Cohorts
@@ -60,6 +61,13 @@ class VerifierModes:
             choice = self.choices[drafter, modes] = ModeChoice(modes)
         self.update(choice)
         return choice
+
+    def describe_choices(self) -> Iterator[tuple[DrafterInfo, str, ModeChoice]]:
+        """Yield each choice with the requests that share it. Several drafters can have one model id."""
+        num_choices = Counter(drafter for drafter, _ in self.choices)
+        for (drafter, modes), choice in self.choices.items():
+            possible = f", limited to {' or '.join(modes)}" if num_choices[drafter] > 1 else ""
+            yield drafter, f"the drafter {drafter.name}{possible}", choice
 
     def forget(self, drafters: set[DrafterInfo]) -> None:
         self.choices = {key: choice for key, choice in self.choices.items() if key[0] not in drafters}

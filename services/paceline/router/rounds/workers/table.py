@@ -10,12 +10,14 @@ from paceline.router.rounds.workers.membership import Membership
 from paceline.runtime.rpc.breaker import Breaker, BreakerState
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.processors import may_draft_ahead
+from paceline.speculation.steering import ALL_LOOKUPS
 from paceline.types.capabilities import IMAGES, NATIVE
 from paceline.types.errors import NotFound, quoted
-from paceline.types.messages import HEAD, StepReport
+from paceline.types.messages import HEAD, NGRAM, StepReport
 from paceline.types.requests import Model, Resume
 from paceline.types.workers import (
     AUTO,
+    FALLBACK,
     CacheTier,
     CacheUsage,
     DrafterInfo,
@@ -358,6 +360,19 @@ class Workers:
     def drafters(self, info: VerifierInfo) -> tuple[str, ...]:
         heads = {HEAD for verifier in self._known(info.model_id) if verifier.info.head is not None}
         return tuple(sorted(heads | {drafter for _, drafter in self._compatible_drafters(info)}))
+
+    def drafter_names(self) -> set[str]:
+        """Return the names and model ids of everything that can draft on a known worker."""
+        names = set()
+        for verifier in self.verifiers.values():
+            if verifier.info.head is not None:
+                names |= {HEAD, NGRAM, verifier.info.head.model_id}
+        for worker in self.draft_workers.values():
+            for drafter in (*worker.info.drafters, *worker.info.versions):
+                names |= {drafter.name, drafter.model_id}
+                if worker.info.has_lookups(drafter):
+                    names |= {*ALL_LOOKUPS, FALLBACK}
+        return names
 
     def unused_drafters(self, address: str, default: str) -> tuple[UnusedDrafter, ...]:
         """Return the draft worker's drafters that some live verifier does not use by default."""
