@@ -141,6 +141,8 @@ def test_an_eval_report_is_a_baseline_and_new_ones_keep_its_keys():
     with Scripted(cluster.script) as cluster.server:
         assert cluster.run(f"{gate} --json new.json").exit_code == 0
         cluster.accepted = 1
+        assert cluster.run(f"{gate} --max-acceptance-drop 0.05").exit_code == 3
+        cluster.replies["b"] = "5"
         assert cluster.run(gate).exit_code == 3
     assert keys_of("eval.json") - keys_of("new.json") == set()
 

@@ -1,5 +1,6 @@
 """Turns audited responses into the records of a prompts file, with the recorded answer as the reference."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -8,8 +9,10 @@ from typing import Any
 from paceline.audit.reading import AuditedResponse
 from paceline.audit.records import Record
 from paceline.scoring.scorers import final_answer
+from paceline.types.requests import EVALUATION
 
 _CHAT_ROLES = ("system", "developer", "user", "assistant")
+_SPECIAL_TOKEN = re.compile(r"<\S+>|\[[A-Z_]+\]")
 
 
 class _Unusable(Exception):
@@ -44,6 +47,8 @@ def _check_usable(response: AuditedResponse) -> None:
             raise _Unusable(f"the content policy is {part['content']}, which keeps no text")
     if request.get("replay_of"):
         raise _Unusable("a replay of another request")
+    if request.get("purpose") == EVALUATION:
+        raise _Unusable("sent by `paceline eval`")
     if response.outcome not in {"stop", "length"}:
         raise _Unusable("failed, cancelled or unfinished")
     if request.get("tools") or response.end.get("calls"):
@@ -56,17 +61,21 @@ def _check_usable(response: AuditedResponse) -> None:
 
 def _record(response: AuditedResponse) -> Record:
     request = response.request
+    answer, is_complete = _answer(response)
     if request.get("messages"):
-        content: Record = {
-            "messages": [*_chat(request["messages"]), {"role": "assistant", "content": _answer(response)}]
-        }
+        content: Record = {"messages": [*_chat(request["messages"]), {"role": "assistant", "content": answer}]}
     elif request.get("text"):
-        content = {"prompt": request["text"], "reference": _answer(response)}
+        content = {"prompt": request["text"], "reference": answer}
     else:
         raise _Unusable("the prompt was sent as token ids")
     origin = {name: request[name] for name in ("request_id", "tenant", "model", "time")}
     category = {"category": request["domain"]} if request["domain"] else {}
-    return content | category | {"audit": origin | {"finish": response.outcome}}
+    origin |= {
+        "finish": response.outcome,
+        "complete": is_complete,
+        "temperature": request["options"].get("temperature"),
+    }
+    return content | category | {"audit": origin}
 
 
 def _chat(messages: list[Record]) -> list[Record]:
@@ -86,13 +95,22 @@ def _message_text(content: Any) -> str:
     return "".join(content)  # a string, or its parts
 
 
-def _answer(response: AuditedResponse) -> str:
-    tokens = response.tokens()
+def _answer(response: AuditedResponse) -> tuple[str, bool]:
+    """Return the text that the client received, and whether the model ended it by itself."""
+    tokens, options = response.tokens(), response.request["options"]
     if any(token.index != index or token.text is None for index, token in enumerate(tokens)):
         raise _Unusable("part of the answer is not in the selected records")
-    answer = final_answer("".join(token.text or "" for token in tokens))
-    for stop in response.request["options"].get("stop", ()):  # the log has its tokens, but the client did not get it
-        answer = answer.partition(stop)[0]
+    texts = [token.text or "" for token in tokens]
+    is_complete = response.outcome == "stop"
+    # The log has the tokens that ended the output, but the client did not get them.
+    if is_complete and tokens and tokens[-1].id in options.get("stop_token_ids", ()):
+        is_complete, texts = False, texts[:-1]
+    elif is_complete and tokens and _SPECIAL_TOKEN.fullmatch(texts[-1]):
+        texts = texts[:-1]
+    answer = final_answer("".join(texts))
+    for stop in options.get("stop", ()):
+        answer, found, _ = answer.partition(stop)
+        is_complete &= not found
     if not answer.strip():
         raise _Unusable("the answer is empty")
-    return answer.strip()
+    return answer.strip(), is_complete

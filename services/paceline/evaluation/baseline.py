@@ -3,12 +3,13 @@
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Self
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from paceline.evaluation.grading import Grader
-from paceline.evaluation.report import Evaluation
+from paceline.evaluation.paired import Timings
+from paceline.evaluation.report import PLAIN, Evaluation
 from paceline.files.json_document import read_json_object
 from paceline.files.text import display_name
 from paceline.terminal.errors import BadInput
@@ -57,6 +58,11 @@ class _Scores(_Section):
     variants: dict[str, _VariantScores] = Field(min_length=1)
 
 
+class _Turns(_Section):
+    tokens: list[Annotated[int, Field(ge=0)]]
+    seconds: list[_Figure]
+
+
 class Report(_Section):
     """The parts of a ``--json`` report that are compared. Earlier releases did not write those with a default."""
 
@@ -71,10 +77,21 @@ class Report(_Section):
     interrupted: bool = False
     tokens_per_second: dict[str, _Figure | None] = Field(default_factory=dict)
     scores: _Scores | None = None
+    turns: dict[str, _Turns] = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def _has_every_turn(self) -> Self:
+        lengths = {len(series) for turns in self.turns.values() for series in (turns.tokens, turns.seconds)}
+        if self.turns and (len(lengths) > 1 or not self.turns.keys() >= {PLAIN, *self.drafters}):
+            raise ValueError("its turns are incomplete")
+        return self
+
+    def timings(self, variant: str) -> Timings:
+        return Timings(self.turns[variant].tokens, self.turns[variant].seconds)
 
 
-def load_baseline(path: Path, evaluation: Evaluation, grader: Grader | None) -> Report:
-    """Read a baseline for an evaluation that has not run yet. Raises InvalidRequest or BadInput if it is unsuitable."""
+def load_baseline(path: Path) -> Report:
+    """Raises InvalidRequest or BadInput if the file cannot be a baseline."""
     record = read_json_object(path, "--baseline", _EXPECTED)
     try:
         baseline = Report.model_validate(record)
@@ -85,6 +102,11 @@ def load_baseline(path: Path, evaluation: Evaluation, grader: Grader | None) -> 
     if baseline.interrupted or (baseline.scores is not None and baseline.scores.errors):
         cause = "was interrupted" if baseline.interrupted else "had scorer errors"
         raise BadInput(f"{display_name(path)} cannot be a baseline, because its run {cause}; record a new one")
+    return baseline
+
+
+def check_comparable(baseline: Report, path: Path, evaluation: Evaluation, grader: Grader | None) -> None:
+    """Raise BadInput if an evaluation that has not run yet differs from its baseline in what it measures."""
     differences = [
         *_setting_differences(baseline, evaluation),
         *_prompt_differences(baseline, evaluation),
@@ -94,12 +116,11 @@ def load_baseline(path: Path, evaluation: Evaluation, grader: Grader | None) -> 
         lines = "".join(f"\n  {difference}" for difference in differences)
         advice = "match the baseline, or record a new one with --json and without --baseline"
         raise BadInput(f"this run cannot be compared with {display_name(path)}:{lines}\n{advice}")
-    return baseline
 
 
-def check_drafters(baseline: Report, drafters: Sequence[str], *, chosen: bool) -> None:
-    """Raise BadInput if a drafter of the baseline is missing, unless the user has ``chosen`` others of them."""
-    missing = [name for name in baseline.drafters if name not in drafters]
+def check_drafters(baseline: Report, offered: Sequence[str], chosen: Sequence[str]) -> None:
+    """Raise BadInput if a drafter of the baseline is not offered, unless the user has chosen others of them."""
+    missing = [name for name in baseline.drafters if name not in (chosen or offered)]
     if missing and (not chosen or len(missing) == len(baseline.drafters)):
         raise BadInput(
             f"the baseline has drafters that this run lacks: {', '.join(missing)}; "

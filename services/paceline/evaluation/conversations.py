@@ -27,6 +27,7 @@ class PromptOptions:
 class Reply:
     text: str
     truncated: bool  # by max_tokens or the context length
+    request_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +49,12 @@ class ConversationResult:
 
 
 async def run_conversation(
-    client: AsyncClient, prompt: Prompt, speculation: Speculation, prompt_options: PromptOptions
+    client: AsyncClient, prompt: Prompt, speculation: Speculation, prompt_options: PromptOptions, **extra: Any
 ) -> ConversationResult:
-    """Run one conversation, sending each turn with the preceding turns and their completions."""
+    """Run one conversation, sending each turn with the preceding turns and their completions.
+
+    ``extra`` has further options of the SDK's requests.
+    """
     replies: list[Reply] = []
     tokens: list[int] = []
     rounds: list[ObservedRound] = []
@@ -58,14 +62,18 @@ async def run_conversation(
     start_s = time.perf_counter()
     for _ in prompt.turns[: prompt_options.turns]:
         options: dict[str, Any] = {"model": prompt_options.model} if prompt_options.model else {}
+        if prompt.recorded is not None and prompt.recorded.is_raw:
+            options["prompt"] = prompt.turns[0]
+        else:
+            options["messages"] = prompt.messages([reply.text for reply in replies])
         stream = client.stream(
-            messages=prompt.messages([reply.text for reply in replies]),
             temperature=prompt_options.temperature,
             max_tokens=prompt_options.max_tokens,
             seed=prompt_options.seed,
             verification_mode=prompt_options.verification_mode,
             speculation=speculation,
             **options,
+            **extra,
         )
         async with stream:
             rounds += [
@@ -83,7 +91,7 @@ async def run_conversation(
         if (route := result.started.route) is not None and route.failed:  # its figures would pass for the route's
             model, reason = route.failed[0]
             raise Unavailable(f"a prompt was answered by the fallback {result.started.model}, not {model} ({reason})")
-        replies.append(Reply(result.text, result.finish.reason is FinishReason.LENGTH))
+        replies.append(Reply(result.text, result.finish.reason is FinishReason.LENGTH, result.started.request_id))
         tokens += result.token_ids
         draft_wait_us += result.speculation.draft_wait_us
         verify_wait_us += result.speculation.verify_wait_us

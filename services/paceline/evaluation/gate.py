@@ -1,13 +1,23 @@
-"""Compares the report of a run with its baseline."""
+"""Compares the report of a run with its baseline.
 
-from collections.abc import Iterator
+A figure regresses if it has dropped by more than its tolerance plus what noise can explain. The noise of a speed is
+the spread between the two runs' turns, which had the same prompts.
+"""
+
+import math
+import statistics
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from paceline.evaluation.baseline import Report
-from paceline.evaluation.report import CONTINUATION, MISSING, PLAIN, format_number, format_table
+from paceline.evaluation.paired import MIN_TURNS, margin
+from paceline.evaluation.report import PLAIN
+from paceline.evaluation.tables import MISSING, format_number, format_table
 
-SCORE = "score"
+SCORE, SPEEDUP = "score", "speedup"
+CONFIDENCE = 0.998  # two-sided, so noise alone fails one check in a thousand
+_NOTABLE_DROP = 0.2  # the gate says so if noise could hide a drop of this size
 _ROUNDING = 1e-9  # a drop of exactly the tolerance passes
 _MAX_LISTED_PROMPTS = 20
 
@@ -17,8 +27,8 @@ class Tolerances:
     """The largest drops that pass: absolute for the score, and otherwise a fraction of the baseline's value."""
 
     score: float = 0.02
-    acceptance: float = 0.05
-    speedup: float = 0.15
+    acceptance: float | None = None  # a faster drafter can have less, and an adaptive length makes it unstable
+    speedup: float = 0.05
     throughput: float | None = None  # depends on the machine and its load, so by default it is only shown
 
 
@@ -81,36 +91,84 @@ def compare(baseline: Report, current: Report, tolerances: Tolerances) -> Compar
         return Comparison(skip_reason="the run was interrupted")
     if current.scores is not None and current.scores.errors:
         return Comparison(skip_reason="the scorer failed")
-    before, now = _figures(baseline, tolerances), _figures(current, tolerances)
-    checks = []
-    for (metric, variant), (value, tolerance) in before.items():
-        if value is not None and (variant == PLAIN or variant in current.drafters):
-            minimum = None
-            if tolerance is not None and (metric == SCORE or variant != CONTINUATION):
-                minimum = max(0.0, value - tolerance * (1 if metric == SCORE else value))
-            checks.append(Check(metric, variant, value, now.get((metric, variant), (None, None))[0], minimum))
-    return Comparison(tuple(checks), tuple(_notes(baseline, current, tolerances)))
+    variants = [PLAIN, *(variant for variant in baseline.drafters if variant in current.drafters)]
+    checks = (
+        *_score_checks(baseline, current, variants, tolerances.score),
+        *_speed_checks(baseline, current, variants, tolerances),
+        *_acceptance_checks(baseline, current, variants[1:], tolerances.acceptance),
+    )
+    return Comparison(checks, (*_notes(baseline, current, tolerances), *_noise_notes(checks, tolerances)))
 
 
-def _figures(report: Report, tolerances: Tolerances) -> dict[tuple[str, str], tuple[float | None, float | None]]:
-    """Return each value and its tolerance, by metric and variant."""
-    figures: dict[tuple[str, str], tuple[float | None, float | None]] = {}
-    if report.scores is not None:
-        for variant, scores in report.scores.variants.items():
-            figures[SCORE, variant] = scores.score, tolerances.score
-    for variant, drafter in report.drafters.items():
+def _score_checks(baseline: Report, current: Report, variants: Sequence[str], tolerance: float) -> Iterator[Check]:
+    if baseline.scores is None or current.scores is None:
+        return
+    # The baseline's variants are repetitions: their answers differ only by rounding or sampling, and mostly not at all.
+    by_prompt = zip(*(scores.by_prompt for scores in baseline.scores.variants.values()), strict=False)
+    repetitions = [scores for row in by_prompt if len(scores := [one for one in row if one is not None]) > 1]
+    standard_error = math.sqrt(2 * sum(map(statistics.variance, repetitions))) / max(1, len(repetitions))
+    noise = statistics.NormalDist().inv_cdf((1 + CONFIDENCE) / 2) * standard_error
+    for variant in variants:
+        before, now = baseline.scores.variants.get(variant), current.scores.variants[variant]
+        if before is not None and before.score is not None:
+            yield Check(SCORE, variant, before.score, now.score, max(0.0, before.score - tolerance - noise))
+
+
+def _speed_checks(
+    baseline: Report, current: Report, variants: Sequence[str], tolerances: Tolerances
+) -> Iterator[Check]:
+    is_paired = _is_paired(baseline, current)
+    for variant in variants[1:]:
+        if (before := baseline.drafters[variant].all.cost.measured) is not None:
+            noise = None
+            if is_paired:
+                numerators = current.timings(variant), baseline.timings(PLAIN)
+                noise = margin(numerators, (current.timings(PLAIN), baseline.timings(variant)), CONFIDENCE)
+            minimum = None if noise is None else before * (1 - tolerances.speedup) / noise
+            yield Check(SPEEDUP, variant, before, current.drafters[variant].all.cost.measured, minimum)
+    for variant in variants:
+        if (rate := baseline.tokens_per_second.get(variant)) is not None:
+            noise = margin([current.timings(variant)], [baseline.timings(variant)], CONFIDENCE) if is_paired else None
+            minimum = None if tolerances.throughput is None else rate * (1 - tolerances.throughput) / (noise or 1)
+            yield Check("tokens_per_second", variant, rate, current.tokens_per_second.get(variant), minimum)
+
+
+def _is_paired(baseline: Report, current: Report) -> bool:
+    counts = [len(report.turns[PLAIN].tokens) if report.turns else 0 for report in (baseline, current)]
+    return counts[0] == counts[1] >= MIN_TURNS
+
+
+def _acceptance_checks(
+    baseline: Report, current: Report, drafters: Sequence[str], tolerance: float | None
+) -> Iterator[Check]:
+    if tolerance is None:
+        return
+    for variant in drafters:
         for metric in ("acceptance_over_drafted", "tau", "committed_per_step"):
-            figures[metric, variant] = getattr(drafter.all, metric), tolerances.acceptance
-        figures["speedup", variant] = drafter.all.cost.measured, tolerances.speedup
-    for variant, rate in report.tokens_per_second.items():
-        figures["tokens_per_second", variant] = rate, tolerances.throughput
-    return figures
+            before, now = (getattr(report.drafters[variant].all, metric) for report in (baseline, current))
+            if before is not None:
+                yield Check(metric, variant, before, now, before * (1 - tolerance))
+
+
+def _noise_notes(checks: Sequence[Check], tolerances: Tolerances) -> Iterator[str]:
+    for check in checks:
+        if check.metric == SPEEDUP and check.minimum and check.baseline:
+            drop = 1 - check.minimum / check.baseline
+            if drop > _NOTABLE_DROP > tolerances.speedup:
+                yield (
+                    f"The times of {check.variant} vary so much that a drop of up to {drop:.0%} passes. "
+                    "Use more prompts or a quieter machine."
+                )
 
 
 def _notes(baseline: Report, current: Report, tolerances: Tolerances) -> Iterator[str]:
     """Say what was not compared, and what else may explain a difference."""
     if baseline.prompts_digest is None:
         yield "The baseline is from an earlier release: only the names and sizes of its domains could be checked."
+    if not baseline.turns:
+        yield "The speed-up was not judged, because an earlier release measured the baseline's in another way."
+    elif not _is_paired(baseline, current):
+        yield f"The speed-up was not judged, because that takes at least {MIN_TURNS} turns. Use more prompts."
     if baseline.scores is None and current.scores is not None:
         yield "The baseline has no scores, so scores were not compared."
     if not baseline.tokens_per_second and tolerances.throughput is not None:

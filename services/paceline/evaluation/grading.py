@@ -6,7 +6,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from paceline.evaluation.report import Evaluation, digest, format_number, format_table
+from paceline.evaluation.conversations import Reply
+from paceline.evaluation.report import Evaluation, digest
+from paceline.evaluation.tables import format_number, format_table
 from paceline.files.answers import read_answers
 from paceline.files.prompts import Prompt, PromptFormat, load_prompts
 from paceline.files.schemas import read_schema
@@ -21,6 +23,7 @@ from paceline.types.errors import Described, InvalidRequest, quoted
 
 _COMPARING = {"exact": exact, "numeric": numeric}  # these can score only the turns that have a reference
 _SCHEMA = "json-schema"
+_SHOWN_CHARS = 240  # of a prompt, an answer or a reference
 
 
 def uses_references(scorer: str | None) -> bool:
@@ -38,9 +41,20 @@ def load_answered_prompts(path: Path, file_format: PromptFormat, answers_file: P
         expected = f"{len(prompts)} answers, one for each prompt of {display_name(path)}"
         raise InvalidRequest(display_name(answers_file), expected=expected, got=len(answers))
     return [
-        replace(prompt, references=(*(prompt.references or [None] * len(prompt.turns))[:-1], answer))
+        replace(prompt, references=(*(prompt.references or [None] * len(prompt.turns))[:-1], answer), recorded=None)
         for prompt, answer in zip(prompts[: limit or None], answers, strict=False)
     ]
+
+
+@dataclass(frozen=True, slots=True)
+class WrongAnswer:
+    """A reply that scored less than 1. Variants that gave the same text share one."""
+
+    number: int  # of the prompt, from 1
+    question: str
+    answer: str
+    reference: str | None
+    score: float
 
 
 @dataclass(slots=True)
@@ -53,6 +67,7 @@ class Scores:
     by_prompt: dict[str, list[float | None]] = field(default_factory=dict)
     truncated: dict[str, int] = field(default_factory=dict)  # scored replies that reached the token limit
     errors: list[str] = field(default_factory=list)
+    wrong: dict[WrongAnswer, dict[str, str]] = field(default_factory=dict)  # with the request id of each variant
 
     def mean(self, variant: str, domain: str | None = None) -> float | None:
         scores = zip(self.by_prompt[variant], self.domains, strict=True)
@@ -68,8 +83,14 @@ class Scores:
         if self._num_unscored:
             parts.append(f"{self._num_unscored} of {len(self.domains)} prompts have no reference and are not scored.")
         if any(self.truncated.values()):
-            parts.append("Answers that were cut off are scored as they are. Raise --max-tokens to let them finish.")
+            parts.append("Answers that were cut off are scored as far as they go. Raise --max-tokens to finish them.")
+        if not any(self.mean(variant) for variant in self.by_prompt):
+            parts.append("Every answer scores 0, so a gate cannot notice worse ones. Check the references and scorer.")
+        parts += [_describe(*item, markdown=markdown) for item in self._wrong_in_order()]
         return "\n\n".join(parts)
+
+    def _wrong_in_order(self) -> list[tuple[WrongAnswer, dict[str, str]]]:
+        return sorted(self.wrong.items(), key=lambda item: item[0].number)
 
     def record(self) -> dict[str, Any]:
         variants = {
@@ -87,11 +108,29 @@ class Scores:
             "unscored_prompts": self._num_unscored,
             "errors": len(self.errors),
             "variants": variants,
+            # Without their text, because baselines are shared more widely than prompts.
+            "wrong_answers": [
+                {"prompt": wrong.number, "score": wrong.score, "request_ids": request_ids}
+                for wrong, request_ids in self._wrong_in_order()
+            ],
         }
 
     @property
     def _num_unscored(self) -> int:
         return next(iter(self.by_prompt.values())).count(None)
+
+
+def _describe(wrong: WrongAnswer, request_ids: dict[str, str], *, markdown: bool) -> str:
+    requests = ", ".join(f"{request_id} ({variant})" for variant, request_id in request_ids.items())
+    texts = {"prompt": wrong.question, "answer": wrong.answer, "reference": wrong.reference}
+    lines = [f"    {name:<9}  {_shortened(text)!r}" for name, text in texts.items() if text is not None]
+    # Indented lines after a blank one are code, in which Markdown means nothing.
+    return "\n".join([f"Prompt {wrong.number} scores {wrong.score:g}; request {requests}", *[""] * markdown, *lines])
+
+
+def _shortened(text: str) -> str:
+    half = _SHOWN_CHARS // 2
+    return text if len(text) <= _SHOWN_CHARS else f"{text[:half]}…{text[-half:]}"
 
 
 class Grader:
@@ -131,20 +170,33 @@ class Grader:
             for number, (case, references) in enumerate(zip(evaluation.prompts, self._references, strict=True), 1):
                 if not case.results:
                     continue
-                turns = [
-                    (reply, reference)
-                    for reply, reference in zip(case.results[variant].replies, references, strict=True)
-                    if reference or self.name not in _COMPARING
-                ]
-                values = [self._score(reply.text, reference, number, scores.errors) for reply, reference in turns]
+                values = []
+                for turn, (reply, reference) in enumerate(zip(case.results[variant].replies, references, strict=True)):
+                    if not reference and self.name in _COMPARING:
+                        continue
+                    compared = self._comparable(case.prompt, turn, reply, reference)
+                    values.append(self._score(*compared, number, scores.errors))
+                    scores.truncated[variant] += reply.truncated
+                    if values[-1] < 1:
+                        answer = final_answer(reply.text)
+                        wrong = WrongAnswer(number, case.prompt.turns[turn], answer, reference, values[-1])
+                        scores.wrong.setdefault(wrong, {})[variant] = reply.request_id
                 scores.by_prompt[variant].append(mean(values))
-                scores.truncated[variant] += sum(reply.truncated for reply, _ in turns)
         return scores
 
-    def _score(self, completion: str, reference: str | None, number: int, errors: list[str]) -> float:
+    def _comparable(self, prompt: Prompt, turn: int, reply: Reply, reference: str | None) -> tuple[str, str | None]:
+        """If a recorded answer or the new one was cut off, only their common length can be equal."""
+        answer, recorded = final_answer(reply.text), prompt.recorded
+        if self.name != "exact" or recorded is None or turn < len(prompt.turns) - 1 or not (answer and reference):
+            return answer, reference
+        if not recorded.is_complete:
+            answer = answer[: len(reference)]
+        return answer, reference[: len(answer)] if reply.truncated else reference
+
+    def _score(self, answer: str, reference: str | None, number: int, errors: list[str]) -> float:
         """A failure scores 0 and is recorded: leaving it out could raise the mean, and raising would lose the run."""
         try:
-            score = self._scorer(final_answer(completion), reference)
+            score = self._scorer(answer, reference)
             if hasattr(score, "__float__") and 0 <= float(score) <= 1:
                 return float(score)
             problem = f"it returned {quoted(score)} instead of a number from 0 to 1"

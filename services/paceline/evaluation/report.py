@@ -1,4 +1,4 @@
-"""Evaluation results, as text tables and as JSON."""
+"""The results of an evaluation, the figures that follow from them, and their JSON."""
 
 import dataclasses
 import hashlib
@@ -10,16 +10,15 @@ from typing import Any
 from paceline_client import Model
 
 from paceline.evaluation.conversations import ConversationResult, PromptOptions
+from paceline.evaluation.paired import Timings
+from paceline.evaluation.turns import batches
 from paceline.files.prompts import Prompt
 from paceline.speculation.calibration import fit_temperatures, survival_ece
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.figures import AcceptanceStats, ObservedRound, mean
-from paceline.types.capabilities import UP_TO_ROUNDING
 
 PLAIN = "plain"  # the variant without speculation
-CONTINUATION = "continuation"  # drafts from earlier responses, including those of earlier runs
-MISSING = "–"
-Table = Sequence[Sequence[str]]  # the first row is the header
+DEFAULT = "default"  # the variant that names no drafter
 
 
 @dataclass(slots=True)
@@ -53,10 +52,10 @@ class Evaluation:
         self.options = options
         self.prompts: list[Case] = []
         self.variants: tuple[str, ...] = (PLAIN,)
-        self._model: Model | None = None
+        self.model: Model | None = None
 
     def begin(self, model: Model, drafters: Sequence[str]) -> None:
-        self._model = model
+        self.model = model
         self.variants = (PLAIN, *drafters)
 
     @property
@@ -96,13 +95,21 @@ class Evaluation:
         step = self._step(rounds)
         per_step = AcceptanceStats(rounds).committed_per_step
         predicted = None if draft is None or step is None else _ratio(per_step, draft + step)
-        seconds = sum(result.seconds for result in drafted)
-        return Cost(draft, step, predicted, _ratio(sum(result.seconds for result in plain), seconds))
+        return Cost(draft, step, predicted, self.speedup(variant, domain))
 
-    def tokens_per_second(self, variant: str) -> float | None:
+    def tokens_per_second(self, variant: str, domain: str | None = None) -> float | None:
         """Return output tokens per second of request time, which includes prefill."""
-        results = self._results(variant, None)
+        results = self._results(variant, domain)
         return _ratio(sum(len(result.token_ids) for result in results), sum(result.seconds for result in results))
+
+    def speedup(self, variant: str, domain: str | None = None) -> float | None:
+        return _ratio(self.tokens_per_second(variant, domain), self.tokens_per_second(PLAIN, domain))
+
+    def timings(self, variant: str) -> Timings:
+        results = self._results(variant, None)
+        turns = [results[batch.start : batch.stop] for batch in batches(len(results), self.concurrency)]
+        tokens = [sum(len(result.token_ids) for result in turn) for turn in turns]
+        return Timings(tokens, [sum(result.seconds for result in turn) for turn in turns])
 
     def calibration(self, variant: str) -> tuple[float | None, float | None, tuple[float, ...]]:
         """Return the ECE before and after temperature scaling, and the temperatures.
@@ -135,94 +142,21 @@ class Evaluation:
         return [prompt.results[variant] for prompt in self.complete if domain in {None, prompt.domain}]
 
     def _step(self, rounds: Sequence[ObservedRound]) -> float | None:
-        points = self._model.cost_curve if self._model is not None else ()
+        points = self.model.cost_curve if self.model is not None else ()
         curve = CostCurve(points)
         sessions = self.concurrency
         return mean(
             [_ratio(curve.seconds(sessions * (1 + round_.verified)), curve.seconds(sessions)) for round_ in rounds]
         )
 
-    # Text -------------------------------------------------------------------------------------------------------
-
-    def text(self, *, markdown: bool) -> str:
-        differing = self.differing()
-        parts = [
-            self._header(),
-            format_table(self.accepted_lengths(), markdown=markdown),
-            format_table(self.totals(), markdown=markdown),
-            format_table(self.by_position(), markdown=markdown),
-        ]
-        if CONTINUATION in self.drafters:
-            parts.append(
-                f"{CONTINUATION} drafts from this tenant's earlier answers. If these prompts have run before, its "
-                "figures are those of exact repeats."
-            )
-        if differing is not None:
-            results = len(self.complete) * len(self.drafters)
-            exact = self._model is None or self._model.identical_text
-            claim = "" if exact else f" This engine is {UP_TO_ROUNDING}, so a near-tie can change the text."
-            parts.append(f"{differing} of {results} completions differ from plain decoding.{claim}")
-        return "\n\n".join(parts)
-
-    def _header(self) -> str:
-        model = self._model.id if self._model is not None else ""
-        mode = "greedy" if self.options.temperature == 0 else f"temperature {self.options.temperature:g}"
-        drafts = "adaptive draft length" if self.speculation == "auto" else f"K = {self.speculation}"
-        return (
-            f"{model}, {len(self.complete)} prompts, {mode}, {self.options.verification_mode} mode, {drafts}, "
-            f"max tokens {self.options.max_tokens}, concurrency {self.concurrency}"
-        )
-
-    def accepted_lengths(self) -> Table:
-        """τ by drafter and domain, with committed tokens per target step over all rounds in brackets."""
-        rows = [["τ (committed per step)", *self.domains, "mean"]]
-        for variant in self.drafters:
-            found = [self.figures(variant, domain) for domain in self.domains]
-            both = [(stats.tau, stats.committed_per_step) for stats in found]
-            both.append((mean([tau for tau, _ in both]), mean([step for _, step in both])))
-            rows.append([variant, *(f"{format_number(tau)} ({format_number(step)})" for tau, step in both)])
-        return rows
-
-    def totals(self) -> Table:
-        """Rates, costs and calibration by drafter, over all domains."""
-        rows = [
-            [
-                "overall",
-                "accepted of drafted",
-                "of verified",
-                "draft cost",
-                "step cost",
-                "predicted",
-                "measured",
-                "ECE",
-                "ECE scaled",
-            ]
-        ]
-        for variant in self.drafters:
-            figures, cost = self.figures(variant), self.cost(variant)
-            before, after, _ = self.calibration(variant)
-            values = (cost.draft, cost.step, cost.predicted, cost.measured)
-            rates = [_percent(figures.over_drafted), _percent(figures.over_verified)]
-            rows.append(
-                [variant, *rates, *map(format_number, values), format_number(before, 3), format_number(after, 3)]
-            )
-        return rows
-
-    def by_position(self) -> Table:
-        """Conditional acceptance by draft position."""
-        found = {variant: self.figures(variant).acceptance() for variant in self.drafters}
-        num_positions = max(map(len, found.values()), default=0)
-        rows = [["accepted at position", *(str(index + 1) for index in range(num_positions))]]
-        for variant, rates in found.items():
-            rows.append([variant, *(_percent(rate) for rate in rates), *[MISSING] * (num_positions - len(rates))])
-        return rows
+    # JSON -------------------------------------------------------------------------------------------------------
 
     def record(self) -> dict[str, Any]:
         """Return all results in the format of ``--json``."""
         return {
-            "model": self._model.id if self._model is not None else None,
-            "numerics_class": self._model.numerics_class if self._model is not None else None,
-            "identical_text": self._model.identical_text if self._model is not None else None,
+            "model": self.model.id if self.model is not None else None,
+            "numerics_class": self.model.numerics_class if self.model is not None else None,
+            "identical_text": self.model.identical_text if self.model is not None else None,
             "ask": dataclasses.asdict(self.options),
             "speculation": self.speculation,
             "together": self.concurrency,
@@ -230,6 +164,7 @@ class Evaluation:
             "prompts_digest": self.prompts_digest,
             "interrupted": len(self.complete) < len(self.prompts),
             "tokens_per_second": {variant: self.tokens_per_second(variant) for variant in self.variants},
+            "turns": {variant: dataclasses.asdict(self.timings(variant)) for variant in self.variants},
             "differing_answers": self.differing(),
             "drafters": {variant: self._record(variant) for variant in self.drafters},
         }
@@ -265,22 +200,3 @@ def digest(value: object) -> str:
 def _ratio(numerator: float | None, denominator: float | None) -> float | None:
     """A very fast model has steps that are measured as taking no time."""
     return numerator / denominator if numerator is not None and denominator else None
-
-
-def format_number(value: float | None, digits: int = 2) -> str:
-    return MISSING if value is None else f"{value:.{digits}f}"
-
-
-def _percent(value: float | None) -> str:
-    return MISSING if value is None else f"{100 * value:.0f} %"
-
-
-def format_table(rows: Table, *, markdown: bool) -> str:
-    if markdown:
-        lines = [f"| {' | '.join(row)} |" for row in rows]
-        return "\n".join([lines[0], f"| --- |{' ---: |' * (len(rows[0]) - 1)}", *lines[1:]])
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join(
-        "  ".join(cell.ljust(width) if index == 0 else cell.rjust(width) for index, (cell, width) in enumerate(cells))
-        for cells in (list(zip(row, widths, strict=True)) for row in rows)
-    )

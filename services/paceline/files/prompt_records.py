@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from paceline.files.exported_answers import Recorded, read_recorded
 from paceline.files.record_fields import (
     ANSWER_FIELDS,
     ANSWER_HINT,
@@ -48,6 +49,8 @@ class Prompt:
     source: str = ""
     """The stem of the file's name."""
     category: str = ""
+    recorded: Recorded | None = None
+    """Set if the record was exported from an audit log."""
 
     @property
     def label(self) -> str:
@@ -92,7 +95,10 @@ class RecordParser:
         references = self._references(record, fields, name, replies)
         category = optional_text(fields.get("category"))
         category = unicodedata.normalize("NFC", category).strip() if category else ""
-        return Prompt(tuple(turns), system, references, self.source, category)
+        recorded, answer = read_recorded(fields, references[-1] or "") if references else (None, "")
+        if recorded is not None and self.scored:  # other readers keep digests of the references as they are
+            references = (*references[:-1], answer or None)
+        return Prompt(tuple(turns), system, references, self.source, category, recorded)
 
     def _references(
         self, record: object, fields: Mapping[str, Any], prompt_field: str, replies: list[str | None]
@@ -120,7 +126,7 @@ class RecordParser:
 
     def _note_unsent(self, fields: Mapping[str, Any], name: str, system: str | None, turns: list[str]) -> None:
         """Adding such fields to the prompt would mean guessing a layout, and would invalidate baselines and caches."""
-        read = {name, self.answer_field, *ANSWER_FIELDS, "category", "tools", "system"}
+        read = {name, self.answer_field, *ANSWER_FIELDS, "category", "tools", "system", "audit"}
         if self._is_alpaca(name):
             read |= {*_CONTEXT_FIELDS, "history"}
         if fields.keys() <= read:

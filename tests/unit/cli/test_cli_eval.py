@@ -13,6 +13,7 @@ from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
 from paceline.evaluation.conversations import ConversationResult, PromptOptions
 from paceline.evaluation.report import PLAIN, Case, Evaluation
+from paceline.evaluation.report_text import render
 from paceline.files.prompts import Prompt
 from paceline.speculation.figures import ObservedRound
 from paceline.v1 import generation_pb2
@@ -63,20 +64,56 @@ def invoke(server: Scripted, prompts: Path, *arguments: str) -> Result:
 
 
 def test_every_prompt_runs_in_every_variant_and_figures_are_printed(server: Scripted, prompts: Path) -> None:
-    result = invoke(server, prompts, "--limit", "2", "--speculation", "3", "--max-tokens", "6")
+    result = invoke(
+        server,
+        prompts,
+        *["--limit", "2", "--speculation", "3", "--max-tokens", "6", "--drafter", "ngram", "--drafter", "model"],
+    )
     assert result.exit_code == 0, result.output
     assert len(server.requests) == 2 * 2 * 3
-    ways = [(request.speculation.mode, request.speculation.drafter) for request in server.requests[:3]]
+    ways = [(request.speculation.mode, request.speculation.drafter) for request in server.requests[:6]]
     off, fixed = generation_pb2.SPECULATION_MODE_OFF, generation_pb2.SPECULATION_MODE_FIXED
-    assert ways == [(off, ""), (fixed, "ngram"), (fixed, "model")]
+    assert ways == [(off, ""), (fixed, "ngram"), (fixed, "model"), (fixed, "ngram"), (fixed, "model"), (off, "")]
     assert {request.speculation.max_draft_tokens for request in server.requests[1:3]} == {3}
     lines = result.stdout.splitlines()
     assert lines[0].startswith("m, 4 prompts, greedy, agreement mode, K = 3, max tokens 6, concurrency 1")
-    lengths, totals, positions = [line.split() for line in lines if line.startswith("ngram")]
+    assert lines[2].split() == [
+        "drafter",
+        "speed-up",
+        "95",
+        "%",
+        "interval",
+        "tokens/s",
+        "tokens",
+        "per",
+        "round",
+        "accepted",
+    ]
+    speeds, _, lengths, positions = [line.split() for line in lines if line.startswith("ngram")]
     assert lengths == ["ngram", *["2.50", "(2.00)"] * 3]
-    assert totals[:7] == ["ngram", "60", "%", "60", "%", "0.10", "–"]
+    assert speeds[-3:] == ["2.00", "60", "%"]
     assert positions == ["ngram", "100", "%", "50", "%", "–"]
     assert "0 of 8 completions differ" in result.stdout
+
+
+def test_by_default_a_prompt_has_the_history_and_prefixes_of_other_prompts_only(
+    server: Scripted, tmp_path: Path
+) -> None:
+    (path := tmp_path / "prompts.txt").write_text("one\ntwo\none\n")
+    for _ in range(2):
+        assert invoke(server, path).exit_code == 0
+    by_salt: dict[str, list[str]] = {}
+    for request in server.requests:
+        by_salt.setdefault(request.cache_salt, []).append(request.chat.messages[0].content)
+        assert (request.speculation.drafter, request.speculation.HasField("continuations")) == ("", False)
+        assert request.speculation.mode != generation_pb2.SPECULATION_MODE_FIXED
+    assert sorted(by_salt.values()) == [["one"]] * 4 + [["one", "two"]] * 4
+
+
+def test_plain_and_drafted_requests_never_share_a_batch(server: Scripted, prompts: Path) -> None:
+    invoke(server, prompts, "--concurrency", "2")
+    is_plain = [request.speculation.mode == generation_pb2.SPECULATION_MODE_OFF for request in server.requests]
+    assert is_plain == [True] * 4 + [False] * 6 + [True] * 2
 
 
 def test_figures_are_written_as_json_and_markdown(server: Scripted, prompts: Path, tmp_path: Path) -> None:
@@ -198,7 +235,6 @@ def test_without_a_curve_nothing_is_predicted() -> None:
     out = evaluation()
     out.begin(replace(MODEL, cost_curve=()), ("d",))
     assert (out.cost("d").step, out.cost("d").predicted) == (None, None)
-    assert "–" in out.text(markdown=False)
 
 
 def test_steps_that_take_no_measurable_time_give_a_report() -> None:
@@ -207,7 +243,7 @@ def test_steps_that_take_no_measurable_time_give_a_report() -> None:
     assert (out.cost("d").step, out.cost("d").predicted) == (None, None)
     out.complete[0].results = {PLAIN: result_of(), "d": result_of()}
     assert out.cost("d").draft is None
-    assert "0 of 1 completions differ" in out.text(markdown=False)
+    assert "0 of 1 completions differ" in render(out, markdown=False)
 
 
 def test_one_file_is_evaluated_by_category_with_its_system_prompts(server: Scripted, tmp_path: Path) -> None:
@@ -217,7 +253,7 @@ def test_one_file_is_evaluated_by_category_with_its_system_prompts(server: Scrip
     assert result.exit_code == 0, result.output
     assert json.loads((tmp_path / "out").read_text())["prompts"] == {"sea": 1, "land": 1}
     chats = [[(message.role, message.content) for message in request.chat.messages] for request in server.requests]
-    assert chats == [[("system", "Answer in French."), ("user", "Why?")]] * 3 + [[("user", "How?")]] * 3
+    assert chats == [[("system", "Answer in French."), ("user", "Why?")]] * 2 + [[("user", "How?")]] * 2
 
 
 def test_only_prompts_completed_in_every_variant_count() -> None:
@@ -226,18 +262,18 @@ def test_only_prompts_completed_in_every_variant_count() -> None:
     assert out.differing() == 0
     out.complete[0].results["d"] = result_of(ObservedRound(0, 0, 0, 1))
     assert out.differing() == 1
-    assert "1 of 1 completions differ" in out.text(markdown=True)
+    assert "1 of 1 completions differ" in render(out, markdown=True)
 
 
 def test_the_report_says_when_the_engine_is_lossless_up_to_rounding() -> None:
     out = evaluation()
-    assert "rounding" not in out.text(markdown=False)
+    assert "rounding" not in render(out, markdown=False)
     out.begin(replace(MODEL, identical_text=False), ("d",))
-    assert "lossless up to rounding" in out.text(markdown=False)
+    assert "lossless up to rounding" in render(out, markdown=False)
     assert out.record()["identical_text"] is False
 
 
 def test_outputs_may_differ_in_rejection_mode() -> None:
     out = evaluation(PromptOptions(temperature=1.0, verification_mode="rejection"))
     assert out.differing() is None
-    assert "differ" not in out.text(markdown=False)
+    assert "differ" not in render(out, markdown=False)

@@ -17,7 +17,7 @@ from tests.unit.cli.cli_scripted import ACCEPTED, BONUS, TARGET_ONLY, Scripted, 
 
 BASE = Path("base.json")
 GATE = "--baseline base.json --max-speedup-drop 1"  # so that no result depends on this machine's speed
-ADDED_KEYS = ("prompts_digest", "interrupted", "tokens_per_second", "scores", "gate")
+ADDED_KEYS = ("prompts_digest", "interrupted", "tokens_per_second", "scores", "gate", "turns")
 
 
 @dataclass
@@ -69,7 +69,7 @@ def cluster(tmp_path):
     cluster = Cluster()
     with chdir(tmp_path), Scripted(cluster.script) as cluster.server:
         write_set(a=1000, b="1 + 1\n#### 2", c=3)
-        assert cluster.run("--scorer numeric --json base.json").exit_code == 0
+        assert cluster.run("--scorer numeric --drafter ngram --drafter model --json base.json").exit_code == 0
         yield cluster
 
 
@@ -77,7 +77,7 @@ def test_an_unchanged_cluster_passes_and_may_replace_the_baseline(cluster):
     assert read()["scores"]["variants"]["plain"]["by_prompt"] == [1, 1, 0]
     BASE.chmod(0o640)
     result = cluster.run(f"--scorer numeric {GATE} --json base.json")
-    assert (result.exit_code, "Gate passed: 0 of 11 checks" in result.stdout) == (0, True), result.output
+    assert (result.exit_code, "Gate passed: 0 of 3 checks" in result.stdout) == (0, True), result.output
     assert (read()["gate"]["passed"], BASE.stat().st_mode & 0o777) == (True, 0o640)
 
 
@@ -98,42 +98,54 @@ def test_a_lower_score_fails_and_keeps_both_reports(cluster):
 
 
 @pytest.mark.parametrize("accepted", [2, 0])
-def test_lower_acceptance_fails_also_against_a_report_of_an_earlier_release(cluster, accepted):
+def test_lower_acceptance_fails_if_asked_for_also_against_a_report_of_an_earlier_release(cluster, accepted):
     BASE.write_text(json.dumps({key: value for key, value in read().items() if key not in ADDED_KEYS}), "utf-16")
     result = cluster.run(f"--scorer numeric {GATE}")
     assert (result.exit_code, "has no scores" in result.stdout, "earlier release" in result.stdout) == (0, True, True)
     cluster.refuses(f"{GATE} --limit 2", "the prompts were 3 in set and are now 2 in set")
     cluster.accepted = accepted
-    result = cluster.run(GATE)
+    result = cluster.run(f"{GATE} --max-acceptance-drop 0.05")
     assert (result.exit_code, "ngram tau" in result.stderr) == (3, True)
-    assert cluster.run(f"{GATE} --max-acceptance-drop 1").exit_code == 0
+    assert cluster.run(GATE).exit_code == 0
 
 
-def test_speed_is_relative_to_plain_decoding_unless_throughput_is_asked_for(cluster):
-    def report(speedup, rate, **changes):
-        record = read() | {"tokens_per_second": {"plain": rate}} | changes
-        record["drafters"]["ngram"]["all"]["cost"]["measured"] = speedup
-        return Report.model_validate(record)
-
-    def regressed(current, **tolerances):
-        return [check.metric for check in compare(report(2, 100), current, Tolerances(**tolerances)).regressions]
-
-    assert regressed(report(1.7, 10)) == []
-    assert regressed(report(1.69, 100)) == ["speedup"]
-    assert regressed(report(2, 79), throughput=0.2) == ["tokens_per_second"]
-    assert not compare(report(2, 100), report(2, 100, interrupted=True), Tolerances()).passed
+def test_an_interrupted_run_does_not_pass(cluster):
+    baseline, current = (Report.model_validate(read() | {"interrupted": flag}) for flag in (False, True))
+    assert not compare(baseline, current, Tolerances()).passed
 
 
-@pytest.mark.parametrize(("drafter", "passed"), [("ngram", False), ("continuation", True)])
-def test_acceptance_is_not_checked_for_the_drafter_that_remembers_earlier_runs(cluster, drafter, passed):
-    reports = []
-    for accepted in (3, 1):
-        cluster.accepted = accepted
-        cluster.run("--json run.json")
-        record = read(Path("run.json"))
-        record["drafters"] = {drafter: next(iter(record["drafters"].values()))}
-        reports.append(Report.model_validate(record))
-    assert compare(*reports, Tolerances(speedup=1)).passed is passed
+def test_each_wrong_answer_is_listed_with_its_request_id(cluster):
+    cluster.replies["c"] = "0 \x1b[2J"
+    result = cluster.run("--scorer numeric --json out.json")
+    (wrong,) = read("out.json")["scores"]["wrong_answers"]
+    request_id = started().started.request_id
+    assert wrong == {"prompt": 3, "score": 0, "request_ids": {"plain": request_id, "default": request_id}}
+    assert f"Prompt 3 scores 0; request {request_id} (plain)" in result.stdout
+    assert "answer     '0 \\x1b[2J'\n    reference  '3'" in result.stdout
+    write_set(a=5)
+    assert "Every answer scores 0" in cluster.run("--scorer numeric").stdout
+
+
+@pytest.mark.parametrize(
+    ("reference", "audit", "truncated", "score"),
+    [
+        ("It is $1,000.<|im_end|>", {"finish": "stop"}, False, 1),  # as release 0.6.0 exported it
+        ("It is $1,000.<end_of_turn>", {"finish": "stop"}, False, 1),
+        ("It is<|im_end|>", {"finish": "stop"}, False, 0),
+        ("It is", {"finish": "length"}, False, 1),
+        ("It was", {"finish": "length"}, False, 0),
+        ("It is", {"finish": "stop", "complete": True}, False, 0),
+        ("It is", {"finish": "stop", "complete": False}, False, 1),
+        ("It is $1,000. Or so.", {"finish": "stop", "complete": True}, True, 1),
+        ("It is $1,000. Or so.", {"finish": "stop", "complete": True}, False, 0),
+    ],
+)
+def test_an_exported_answer_is_compared_as_far_as_both_go(cluster, reference, audit, truncated, score):
+    messages = [{"role": "user", "content": "a"}, {"role": "assistant", "content": reference}]
+    Path("set.jsonl").write_text(json.dumps({"messages": messages, "audit": audit | {"request_id": "r"}}))
+    cluster.truncated = truncated
+    cluster.run("--scorer exact --json out.json")
+    assert read("out.json")["scores"]["variants"]["plain"]["score"] == score
 
 
 def test_a_failed_request_cannot_pass_or_touch_the_baseline(cluster):
@@ -144,7 +156,7 @@ def test_a_failed_request_cannot_pass_or_touch_the_baseline(cluster):
 
 
 def test_a_run_that_differs_from_the_baseline_is_refused_before_any_request(cluster):
-    for option in ("--temperature 0.5", "--max-tokens 9", "--speculation auto", "--concurrency 2", "--turns 2"):
+    for option in ("--temperature 0.5", "--max-tokens 9", "--speculation 7", "--concurrency 2", "--turns 2"):
         cluster.refuses(f"--scorer numeric {GATE} {option}", f"{option.split()[0]} was")
     cluster.refuses(GATE, "--scorer was numeric and is now not set")
     write_set(a=1000, b=2, c=0)
@@ -156,6 +168,7 @@ def test_a_run_that_differs_from_the_baseline_is_refused_before_any_request(clus
 def test_a_missing_drafter_is_refused_unless_it_was_left_out_by_choice(cluster):
     record = read()
     record["drafters"]["gone\x1b"] = record["drafters"]["ngram"]
+    record["turns"]["gone\x1b"] = record["turns"]["ngram"]
     BASE.write_text(json.dumps(record))
     cluster.refuses(f"--scorer numeric {GATE}", "this run lacks: gone\\x1b")
     result = cluster.run(f"--scorer numeric {GATE} --drafter ngram")
@@ -165,7 +178,15 @@ def test_a_missing_drafter_is_refused_unless_it_was_left_out_by_choice(cluster):
 def test_a_damaged_or_wrong_baseline_is_refused_before_any_request(cluster):
     good = BASE.read_text()
     not_a_number = good.replace('"tau": 4.0', '"tau": NaN')
-    changed = (json.dumps(read() | change) for change in ({"drafters": {}}, {"interrupted": True}, {"ask": 1}))
+    changed = (
+        json.dumps(read() | change)
+        for change in (
+            {"drafters": {}},
+            {"interrupted": True},
+            {"ask": 1},
+            {"turns": {"plain": {"tokens": [1], "seconds": []}}},
+        )
+    )
     for content in ("", "[]", "{}", good[:-30], good + good, not_a_number, *changed):
         BASE.write_text(content)
         cluster.refuses(f"--scorer numeric {GATE}", "base.json")
@@ -191,7 +212,7 @@ def test_answers_come_from_a_separate_file_of_the_same_length(cluster):
     Path("answers.jsonl").write_text('{"id": 1000, "Answer": 7}\n"2"\n0\n')
     for name in ("answers.txt", "answers.jsonl"):
         assert cluster.run(f"--scorer numeric --answers {name} --limit 2 --json out.json").exit_code == 0
-        assert read("out.json")["scores"]["variants"]["ngram"]["by_prompt"] == [0, 1]
+        assert read("out.json")["scores"]["variants"]["default"]["by_prompt"] == [0, 1]
     Path("answers.txt").write_text("7\n\n0\n")
     cluster.refuses("--scorer numeric --answers answers.txt --limit 1", "expected 3 answers")
 

@@ -4,18 +4,18 @@ import json
 
 from paceline.files.prompts import load_prompts
 
-from tests.unit.provenance.kit import run, watched
+from tests.unit.provenance.kit import ended, run, watched
 from tests.unit.provenance.test_audit_queries import session, write_files
 
 CHAT = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Why?"}]
 
 
-def answered(request_id, answer="Because.", *, now=1.5, index=0, finish="stop", **request):
+def answered(request_id, answer="Because.", *, now=1.5, index=0, finish="stop", end_token=(), **request):
     start, pairing, round_, end = session(request_id, now, text=f"prompt {request_id}")
     return [
         start | request,
         pairing,
-        round_ | {"index": index, "sources": "T", "texts": [answer]},
+        round_ | {"index": index, "sources": "T" * (1 + len(end_token)), "texts": [answer, *end_token]},
         end | {"finish": finish},
     ]
 
@@ -26,11 +26,39 @@ async def test_served_traffic_is_exported_and_scores_full_marks_on_the_same_clus
         served = await env.client.generate(messages=CHAT, max_tokens=8, temperature=0, seed=0)
         result = await run(f"audit --folder {tmp_path}/log --export {path}")
         assert (result.exit_code, "cut off by the token limit: 1" in result.stderr) == (0, True), result.output
-        result = await run(f"eval {path} --address {env.address} --scorer exact --max-tokens 8 --json {report}")
+        result = await run(f"eval {path} --address {env.address} --scorer exact --max-tokens 20 --json {report}")
+    again = await run(f"audit --folder {tmp_path}/log --export {tmp_path}/again.jsonl")
+    assert "skipped 2: sent by `paceline eval`" in again.stderr
+    rows = json.loads((await run(f"usage --folder {tmp_path}/log --by purpose --json")).stdout)["rows"]
+    assert [(row["purpose"], row["responses"]) for row in rows] == [("", 1), ("eval", 2)]
     (prompt,) = load_prompts(path)
     assert (prompt.system, prompt.turns, prompt.references) == ("Be brief.", ("Why?",), (served.text.strip(),))
     assert path.stat().st_mode & 0o777 == 0o600
     assert json.loads(report.read_text())["scores"]["variants"]["plain"]["score"] == 1, result.output
+
+
+async def test_a_raw_prompt_is_sent_raw_and_scores_full_marks(tmp_path):
+    path, report = tmp_path / "set.jsonl", tmp_path / "report.json"
+    async with watched(tmp_path / "log", content="text") as env:
+        await env.client.generate("abc", max_tokens=8, temperature=0, seed=0)
+        await ended(
+            tmp_path / "log", (await env.client.generate("de", max_tokens=8, temperature=0, seed=1)).started.request_id
+        )
+        await run(f"audit --folder {tmp_path}/log --export {path}")
+        result = await run(f"eval {path} --address {env.address} --scorer exact --json {report}")
+    assert json.loads(report.read_text())["scores"]["variants"]["plain"]["by_prompt"] == [1, 1], result.output
+
+
+async def test_the_token_that_ended_an_answer_is_not_exported(tmp_path):
+    await write_files(
+        tmp_path / "log",
+        answered("a", end_token=["<|im_end|>"])
+        + answered("b", end_token=["<|im_end|>"], finish="length")
+        + answered("c", "Because. END", options={"stop": ["END"]}),
+    )
+    await run(f"audit --folder {tmp_path}/log --export {tmp_path}/set.jsonl")
+    found = [(prompt.references[0], prompt.recorded.is_complete) for prompt in load_prompts(tmp_path / "set.jsonl")]
+    assert found == [("Because.", True), ("Because.<|im_end|>", False), ("Because.", False)]
 
 
 async def test_unusable_requests_are_counted_by_reason(tmp_path):

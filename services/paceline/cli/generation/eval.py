@@ -6,6 +6,7 @@ import math
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, cast
 
@@ -15,12 +16,14 @@ from paceline_client import AsyncClient, Model, Speculation
 from paceline.cli.common.ingress_tls import IngressTls, tls_options
 from paceline.cli.common.options import MAX_CONCURRENCY, address_option, api_key_option, model_option
 from paceline.cli.common.streaming import parse_speculation
-from paceline.evaluation.baseline import Report, check_drafters, load_baseline
+from paceline.evaluation.baseline import Report, check_comparable, check_drafters, load_baseline
 from paceline.evaluation.conversations import ConversationResult, PromptOptions, run_conversation
 from paceline.evaluation.gate import Comparison, Tolerances, compare
 from paceline.evaluation.grading import Grader, Scores, load_answered_prompts, uses_references
-from paceline.evaluation.report import CONTINUATION, PLAIN, Case, Evaluation
+from paceline.evaluation.report import DEFAULT, PLAIN, Case, Evaluation
 from paceline.evaluation.report_file import write_report
+from paceline.evaluation.report_text import render
+from paceline.evaluation.turns import batches, cache_salts, take_turns
 from paceline.files import output_kinds
 from paceline.files.prompts import PromptFormat, load_prompts
 from paceline.runtime.programs.output_options import OutputPath, check_outputs
@@ -29,6 +32,7 @@ from paceline.terminal.errors import INTERRUPTED, BadInput, Failure, Regression,
 from paceline.terminal.progress import Step, count_progress
 from paceline.terminal.table import printable
 from paceline.types.errors import InvalidRequest
+from paceline.types.requests import EVALUATION, PURPOSE
 
 _DEFAULTS = Tolerances()
 
@@ -54,13 +58,15 @@ def _tolerance_option(name: str, description: str) -> Callable[[Callable[..., No
     "--drafter",
     "drafters",
     multiple=True,
-    help="Drafter to evaluate. Repeatable. [default: all of the model's drafters]",
+    help="Drafter to evaluate. Repeatable. [default: the baseline's, or else `default`, which names none]",
 )
 @click.option("--limit", type=click.IntRange(0), default=40, help="Maximum prompts per file; 0 for all. [default: 40]")
 @click.option("--turns", type=click.IntRange(1), default=1, help="Maximum turns per conversation. [default: 1]")
 @click.option("--max-tokens", type=click.IntRange(1), default=128, help="Maximum tokens per completion. [default: 128]")
 @click.option(
-    "--speculation", default="7", metavar="K|auto", help="Draft length: K tokens per round, or adaptive. [default: 7]"
+    "--speculation",
+    metavar="K|auto",
+    help="Draft length: K tokens per round, or adaptive. [default: the baseline's, or else auto]",
 )
 @click.option("--temperature", type=float, default=0.0, help="Sampling temperature; 0 is greedy. [default: 0]")
 @click.option(
@@ -113,9 +119,9 @@ def _tolerance_option(name: str, description: str) -> Callable[[Callable[..., No
     metavar="FILE",
     help="Compare with FILE, the --json report of an earlier run; exit 3 on a regression.",
 )
-@_tolerance_option("score", "Largest absolute drop in the mean score, which is from 0 to 1.")
+@_tolerance_option("score", "Largest absolute drop in the mean score, which is from 0 to 1, beyond noise.")
 @_tolerance_option("acceptance", "Largest relative drop in acceptance rate, τ and tokens per step.")
-@_tolerance_option("speedup", "Largest relative drop in the measured speed-up over plain decoding.")
+@_tolerance_option("speedup", "Largest relative drop in the speed-up over plain decoding, beyond noise.")
 @_tolerance_option("throughput", "Largest relative drop in tokens per second; for runs on the same idle machine.")
 @handle_cli_errors
 def command(
@@ -130,7 +136,7 @@ def command(
     limit: int,
     turns: int,
     max_tokens: int,
-    speculation: str,
+    speculation: str | None,
     temperature: float,
     verification_mode: str,
     concurrency: int,
@@ -147,17 +153,20 @@ def command(
     max_speedup_drop: float | None,
     max_throughput_drop: float | None,
 ) -> None:
-    """Evaluate a running cluster's drafters on PROMPTS, a file or a folder of JSON, CSV or text files.
+    """Measure a running cluster's speed-up on PROMPTS, a file or a folder of JSON, CSV or text files.
 
-    Each file of a folder is a domain, as is each category of a single file. Each prompt runs without speculation, then
-    with each drafter. Ctrl-C stops early and reports on the prompts that have finished.
+    Each file of a folder is a domain, as is each category of a single file. Each prompt runs with and without
+    speculation, in turns. Ctrl-C stops early and reports on the prompts that have finished.
 
-    With --baseline, exits 3 if the task score, acceptance or speed has regressed.
+    With --baseline, exits 3 if the task score or the speed-up has regressed.
     """
     if plots is not None:
         _require_plotting()
     mode = cast(Literal["agreement", "rejection"], verification_mode)
     options = PromptOptions(max_tokens, temperature, mode, turns, model)
+    baseline = None if baseline_file is None else load_baseline(baseline_file)
+    if speculation is None:
+        speculation = "auto" if baseline is None else baseline.speculation
     if speculation == "off":
         raise InvalidRequest("--speculation", expected="auto or a whole number K", got=speculation)
     parse_speculation(speculation, "")  # validates the value
@@ -175,12 +184,13 @@ def command(
     prompt_format = replace(prompt_format, answer_field=answer_field or "", scored=uses_references(scorer))
     evaluation.prompts = _load_cases(prompts, prompt_format, answers, limit)
     grader = None if scorer is None else Grader(scorer, schema, evaluation)
-    baseline = None if baseline_file is None else load_baseline(baseline_file, evaluation, grader)
+    if baseline is not None and baseline_file is not None:
+        check_comparable(baseline, baseline_file, evaluation, grader)
 
     interrupted = _run_until_interrupted(_run(evaluation, address, api_key, tls, drafters, baseline=baseline))
     if not evaluation.complete:
         raise KeyboardInterrupt
-    click.echo(printable(evaluation.text(markdown=markdown), "\n"))
+    click.echo(printable(render(evaluation, markdown=markdown), "\n"))
     record = evaluation.record()
     scores = None if grader is None else grader.grade()
     record["scores"] = _show(scores, markdown=markdown)
@@ -220,8 +230,6 @@ def _run_until_interrupted(run: Coroutine[None, None, None]) -> bool:
         asyncio.run(run)
     except KeyboardInterrupt:
         return True
-    except ExceptionGroup as failed:
-        raise failed.exceptions[0] from None  # report the first failed request
     return False
 
 
@@ -266,34 +274,36 @@ async def _run(
 ) -> None:
     async with AsyncClient(address, api_key=api_key, credentials=tls.credentials) as client:
         model = _model(await client.models(), evaluation.options.model)
-        unknown = [name for name in drafters if name not in model.drafters]
+        offered = (DEFAULT, *model.drafters)
+        unknown = [name for name in drafters if name not in offered]
         if unknown or not model.drafters:
-            offered = ", ".join(model.drafters) or "none available"
-            raise InvalidRequest("--drafter", expected=f"drafters of {model.id} ({offered})", got=", ".join(unknown))
-        evaluation.begin(model, tuple(dict.fromkeys(drafters)) or model.drafters)
+            names = ", ".join(model.drafters) or "none available"
+            raise InvalidRequest("--drafter", expected=f"drafters of {model.id} ({names})", got=", ".join(unknown))
         if baseline is not None:
-            check_drafters(baseline, evaluation.drafters, chosen=bool(drafters))
-        slots = asyncio.Semaphore(evaluation.concurrency)
+            check_drafters(baseline, offered, drafters)
+        evaluation.begin(model, tuple(dict.fromkeys(drafters or (baseline.drafters if baseline else [DEFAULT]))))
         with count_progress("completions", len(evaluation.prompts) * len(evaluation.variants)) as step:
-            async with asyncio.TaskGroup() as group:
-                for index, case in enumerate(evaluation.prompts):
-                    await slots.acquire()
-                    group.create_task(_run_prompt(client, evaluation, case, index, step)).add_done_callback(
-                        lambda _: slots.release()
-                    )
+            await _run_prompts(client, evaluation, step)
 
 
-async def _run_prompt(client: AsyncClient, evaluation: Evaluation, case: Case, index: int, step: Step) -> None:
-    """Run all variants of one prompt back to back, so that machine noise affects them equally."""
-    options = replace(evaluation.options, seed=index)  # requests in one batch should not share sampling noise
-    results: dict[str, ConversationResult] = {}
-    for variant in evaluation.variants:
-        speculation = Speculation("off") if variant == PLAIN else parse_speculation(evaluation.speculation, variant)
-        # All variants produce the same text, so drafting from an earlier one would inflate acceptance.
-        speculation = replace(speculation, continuations=variant == CONTINUATION)
-        results[variant] = await run_conversation(client, case.prompt, speculation, options)
+async def _run_prompts(client: AsyncClient, evaluation: Evaluation, step: Step) -> None:
+    cases = evaluation.prompts
+    salts = cache_salts((case.prompt.system, case.prompt.turns[0]) for case in cases)
+
+    async def run_prompt(variant: str, index: int) -> ConversationResult:
+        options = replace(evaluation.options, seed=index)  # requests in one batch should not share sampling noise
+        drafter = "" if variant == DEFAULT else variant
+        speculation = Speculation("off") if variant == PLAIN else parse_speculation(evaluation.speculation, drafter)
+        labels = {"cache_salt": f"{salts[index]}-{variant}", "baggage": {PURPOSE: EVALUATION}}
+        result = await run_conversation(client, cases[index].prompt, speculation, options, **labels)
         step()
-    case.results = results
+        return result
+
+    ways = {variant: partial(run_prompt, variant) for variant in evaluation.variants}
+    for batch in batches(len(cases), evaluation.concurrency):
+        results = await take_turns(ways, batch, evaluation.concurrency)
+        for position, index in enumerate(batch):
+            cases[index].results = {variant: found[position] for variant, found in results.items()}
 
 
 def _model(models: Sequence[Model], wanted: str) -> Model:

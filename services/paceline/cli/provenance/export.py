@@ -44,7 +44,9 @@ def _print_caveats(records: Sequence[Record]) -> None:
         "answers that were cut off by the token limit": sum(
             record["audit"]["finish"] == "length" for record in records
         ),
-        "raw prompts, which eval sends as chat messages": sum("prompt" in record for record in records),
+        "sampled answers, which `--scorer exact` cannot match": sum(
+            bool(record["audit"]["temperature"]) for record in records
+        ),
         "chats of several turns, which need eval's --turns": sum(
             sum(message["role"] == "user" for message in record.get("messages", ())) > 1 for record in records
         ),

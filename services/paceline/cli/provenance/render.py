@@ -170,7 +170,7 @@ def summary_rows(response: AuditedResponse) -> list[tuple[str, str]]:
     found = [
         *(("FAILED VERIFICATION", finding) for finding in response.findings),
         *(("warning", warning) for warning in response.warnings),
-        *((name.replace("_", " "), request.get(name)) for name in (*names, "replay_of")),
+        *((name.replace("_", " "), request.get(name)) for name in (*names, "purpose", "replay_of")),
         ("route", _describe_route(request.get("route"))),
         ("time", f"{format_time(request['time'])} UTC, paceline {response.router.get('version')}"),
         ("options", " ".join(f"{name}={value}" for name, value in request["options"].items())),

@@ -27,6 +27,7 @@ DIMENSIONS: Mapping[str, Callable[[Record], str]] = {
     "model": lambda request: request["model"],
     "query_type": lambda request: request["domain"],
     "prompt_version": lambda request: request["prompt_version"],
+    "purpose": lambda request: request.get("purpose", ""),
     "route": lambda request: request.get("route", {}).get("alias", ""),
     "day": lambda request: render.format_time(request["time"])[:10],
     "month": lambda request: render.format_time(request["time"])[:7],
