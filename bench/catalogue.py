@@ -25,7 +25,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "ahead": Run("bench.speculation.ahead", "Hit rate and speedup of drafting during verification"),
         "load": Run("bench.speculation.load", "Speedup of whole requests, by number of streams"),
         "ablation": Run("bench.speculation.ablation", "Gain from each part of the speculation policy, simulated"),
-        "advise": Run("bench.speculation.advise", "Gains that `paceline advise` predicts, against served ones"),
+        "advise": Run("bench.speculation.advise", "Speed-ups from `advise` and `eval`, against a client's"),
         "continuation": Run("bench.speculation.continuation", "Speedup from drafting out of earlier responses"),
         "history": Run("bench.speculation.history", "Speed of new questions with and without earlier answers"),
         "lookups": Run(

@@ -1,8 +1,9 @@
 """Measures the speedup of SmolLM3-3B by kind of text, with default settings, in about 15 minutes for each format.
 
-One client sends each prompt with and without speculation, in turns and uncached. The model does not reason. By default
-the prompts are our own, eight of each kind, and are sampled as the model recommends. With --spec-bench, they are the
-first turns in that file, are decoded greedily, and leave out those that resemble the draft's training text.
+One client sends each prompt with and without speculation, in turns and uncached. The answers to earlier prompts can
+serve as drafts. The model does not reason. By default the prompts are our own, eight of each kind, and are sampled as
+the model recommends. With --spec-bench, they are the first turns in that file, are decoded greedily, and leave out
+those that resemble the draft's training text.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ from bench.everyday.sides import Side
 from bench.everyday.store import SampleStore, default_folder
 from bench.everyday.workload import KINDS, Conversation
 from bench.lib import report, stats
-from bench.lib.arguments import SampleSize, base_parser, parse
+from bench.lib.arguments import NO_PREFIX_CACHING, SampleSize, base_parser, parse
 from bench.native_peers.llama_cpp.gguf_files import converted
 
 NAME = "kinds"
@@ -53,11 +54,12 @@ def _print_kind(kind: str, pairs: Sequence[tuple[Sample, Sample]]) -> None:
 
 
 async def _measure(weights: str, conversations: Sequence[Conversation], arguments: Namespace) -> bool:
-    server = PacelineServer(TARGET if weights == BF16 else converted(TARGET, weights.upper()), AUTO)
+    model = TARGET if weights == BF16 else converted(TARGET, weights.upper())
+    server = PacelineServer(model, AUTO, settings=(NO_PREFIX_CACHING,))
     options = {"temperature": 0} if arguments.spec_bench else {}
     sides = [
         Side("plain", server, arguments.max_tokens, {**options, "speculation": {"mode": "off"}}),
-        Side("default", server, arguments.max_tokens, options),
+        Side("default", server, arguments.max_tokens, {**options, "cache_salt": "one history"}),
     ]
     async with aclosing(Collector(SampleStore(default_folder()))) as collector:
         samples = await collector.collect(sides, conversations, len(conversations))

@@ -4,7 +4,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from paceline.round_simulator.router import VirtualRouter
 from paceline.router.rounds.actions import Open
 from paceline.router.rounds.sessions.session import Phase, SessionSpec
 from paceline.router.rounds.workers.membership import MembershipChange
@@ -18,6 +17,7 @@ from paceline.types.requests import Committed, Completed, Event, Started
 from paceline.types.workers import Member, Release, Side
 from paceline.verifier.streams import Heartbeats
 
+from bench.round_simulator.router import VirtualRouter
 from tests.packed_drafts import path_after
 from tests.sim.features import PROJECTOR, CheckedDrafter, FeatureStream
 from tests.sim.network import Connection

@@ -3,20 +3,20 @@
 from collections import Counter
 from dataclasses import replace
 
+from paceline.advisor.step_times import Overheads, StepTimes
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
-from paceline.round_simulator.cluster import VirtualCluster
-from paceline.round_simulator.events import StepClock
-from paceline.round_simulator.replay import ReplayTarget
-from paceline.round_simulator.services import MEASURED_SERVICES
-from paceline.round_simulator.step_times import Overheads, StepTimes
-from paceline.round_simulator.workers import simulated_draft_worker, simulated_verifier
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.controller import Mode
 from paceline.types.params import SpeculationParams
 from paceline.types.requests import Committed
 from paceline.types.workers import ComputeResources
 
+from bench.round_simulator.cluster import VirtualCluster
+from bench.round_simulator.events import StepClock
+from bench.round_simulator.replay import ReplayTarget
+from bench.round_simulator.services import MEASURED_SERVICES
+from bench.round_simulator.workers import simulated_draft_worker, simulated_verifier
 from bench.speculation.ablation import traffic
 
 STEPS = StepTimes(((1, 0.002), (256, 0.002)))

@@ -4,19 +4,20 @@ import random
 from dataclasses import dataclass, field, replace
 from functools import cache
 
+from paceline.advisor.recording import Exchange, Prediction, Recording
+from paceline.advisor.step_times import SHARED_CORES, SPARE_CORES, StepTimes
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.selection import CPU_WINDOW_TOKENS
-from paceline.round_simulator.cluster import VirtualCluster
-from paceline.round_simulator.events import StepClock
-from paceline.round_simulator.recording import Exchange, Prediction, Recording
-from paceline.round_simulator.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
-from paceline.round_simulator.step_times import SHARED_CORES, SPARE_CORES, StepTimes
-from paceline.round_simulator.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed
+
+from bench.round_simulator.cluster import VirtualCluster
+from bench.round_simulator.events import StepClock
+from bench.round_simulator.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
+from bench.round_simulator.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 
 TARGETS = {
     "3B": StepTimes(((1, 0.33), (6, 0.33), (256, 0.33 + 250 * 0.035))),

@@ -18,7 +18,6 @@ from paceline.engine import isolation
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.interface import FeatureRows, Slice, StepPlan, StepResult
 from paceline.engine.layers.projection import Projector
-from paceline.round_simulator.loops import DraftWorkerLoop, SendDrafts, SendVerdicts, VerifierLoop
 from paceline.sampling.alternatives import likeliest_tokens
 from paceline.sampling.dense_sampler import sample_dense
 from paceline.sampling.sampler import Row
@@ -33,6 +32,7 @@ from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.sessions import VerifierLimits
 from torch import Tensor
 
+from bench.round_simulator.loops import DraftWorkerLoop, SendDrafts, SendVerdicts, VerifierLoop
 from tests.sim.credit import CheckedVerifier
 from tests.sim.world import World
 

@@ -4,8 +4,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 
-from paceline.round_simulator.events import EventScheduler
-
+from bench.round_simulator.events import EventScheduler
 from tests.sim.provenance import Provenance
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from types import FrameType
 
 import paceline.router
-from paceline.round_simulator.step_times import Overheads
+from paceline.advisor.step_times import Overheads
 from paceline.speculation.processors import AheadMode
 from paceline.types.params import SpeculationMode, SpeculationParams
 
@@ -29,7 +29,7 @@ _PACKAGE = f"{Path(paceline.router.__file__).parents[1]}/"
 def _owner(caller: str, file: str) -> str:
     """A call belongs to the service that caused it, unless it is inside an engine."""
     module = file.removeprefix(_PACKAGE)
-    if module.startswith(("engine/fake/", "engine/stand_in", "round_simulator/replay.py")):
+    if module.startswith(("engine/fake/", "engine/stand_in")) or file.endswith("round_simulator/replay.py"):
         return "engine"
     package = module.partition("/")[0]
     return caller or (package if package in SERVICES else "")

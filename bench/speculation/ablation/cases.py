@@ -3,23 +3,23 @@
 from statistics import fmean
 from typing import NamedTuple
 
+from paceline.advisor.recording import Exchange, Prediction, Recording
+from paceline.advisor.step_times import SHARED_CORES, SPARE_CORES, StepTimes
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS
-from paceline.round_simulator.cluster import VirtualCluster
-from paceline.round_simulator.events import StepClock
-from paceline.round_simulator.recording import Exchange, Prediction, Recording
-from paceline.round_simulator.replay import ReplayDraftModel, ReplayTarget
-from paceline.round_simulator.step_times import SHARED_CORES, SPARE_CORES, StepTimes
-from paceline.round_simulator.workers import (
+from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
+
+from bench.round_simulator.cluster import VirtualCluster
+from bench.round_simulator.events import StepClock
+from bench.round_simulator.replay import ReplayDraftModel, ReplayTarget
+from bench.round_simulator.workers import (
     CPU_STEP_TOKENS,
     GPU_STEP_TOKENS,
     simulated_draft_worker,
     simulated_verifier,
 )
-from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-
 from bench.speculation.ablation.variants import FIXED_K, Variant
 from bench.speculation.replay import recording as ranks
 

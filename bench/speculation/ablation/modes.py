@@ -7,26 +7,26 @@ from enum import StrEnum
 from functools import partial
 from statistics import geometric_mean
 
+from paceline.advisor.recording import Recording
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS, ModelDrafter
-from paceline.round_simulator.cluster import VirtualCluster
-from paceline.round_simulator.events import StepClock
-from paceline.round_simulator.recording import Recording
-from paceline.round_simulator.replay import ReplayDraftModel, ReplayTarget
-from paceline.round_simulator.workers import (
-    CPU_STEP_TOKENS,
-    GPU_STEP_TOKENS,
-    SimulatedDraftWorker,
-    simulated_draft_worker,
-    simulated_verifier,
-)
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.controller import Mode
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.workers import ComputeResources
 
 from bench.lib import stats
+from bench.round_simulator.cluster import VirtualCluster
+from bench.round_simulator.events import StepClock
+from bench.round_simulator.replay import ReplayDraftModel, ReplayTarget
+from bench.round_simulator.workers import (
+    CPU_STEP_TOKENS,
+    GPU_STEP_TOKENS,
+    SimulatedDraftWorker,
+    simulated_draft_worker,
+    simulated_verifier,
+)
 from bench.speculation.ablation import traffic
 from bench.speculation.ablation.scenarios import Scenario
 from bench.speculation.replay import recording as ranks

@@ -3,12 +3,12 @@
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
+from paceline.advisor.step_times import SHARED_CORES, Overheads, StepTimes, gpu_step_times
 from paceline.local.gpu.cards import CARDS
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS
 from paceline.local.gpu.step_time import GpuModel
-from paceline.round_simulator.services import FREE_SERVICES, MEASURED_SERVICES, ServiceTimes
-from paceline.round_simulator.step_times import SHARED_CORES, Overheads, StepTimes, gpu_step_times
 
+from bench.round_simulator.services import FREE_SERVICES, MEASURED_SERVICES, ServiceTimes
 from bench.speculation.ablation import cases
 from bench.speculation.ablation.traffic import Kind
 from bench.vllm_engine.steps.models import LLAMA_1B, LLAMA_70B, QWEN3_8B, QWEN3_600M

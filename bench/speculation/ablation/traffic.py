@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import Literal
 
-from paceline.round_simulator.recording import Exchange, Prediction, Recording
+from paceline.advisor.recording import Exchange, Prediction, Recording
 from paceline.types.params import SamplingParams
 
 from bench.speculation.replay import recording as ranks

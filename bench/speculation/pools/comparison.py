@@ -6,9 +6,9 @@ from statistics import fmean
 from typing import NamedTuple
 
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS
-from paceline.round_simulator.services import FREE_SERVICES
 
 from bench.lib import stats
+from bench.round_simulator.services import FREE_SERVICES
 from bench.speculation.pools import in_engine
 from bench.speculation.pools.fleets import H100, L40S, Pair, Point
 from bench.speculation.pools.pool import NETWORK, Pool

@@ -2,13 +2,13 @@
 
 from dataclasses import dataclass
 
+from paceline.advisor.step_times import Overheads, gpu_step_times
 from paceline.engine.interface import RUNNERS_UP
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS, pool_drafting
 from paceline.local.gpu.step_time import GpuModel
-from paceline.round_simulator.services import MEASURED_SERVICES, ServiceTimes
-from paceline.round_simulator.step_times import Overheads, gpu_step_times
 from paceline.types.params import SpeculationParams
 
+from bench.round_simulator.services import MEASURED_SERVICES, ServiceTimes
 from bench.speculation.pools.fleets import H100, MAX_STREAMS, Pair, Point, Rental, streams_that_fit
 from bench.speculation.pools.in_engine import MAX_DRAFT_TOKENS, plain
 from bench.speculation.replay.recording import Position, Recording, long_answers

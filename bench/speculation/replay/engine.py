@@ -2,12 +2,12 @@
 
 from string import ascii_lowercase
 
-from paceline.round_simulator import recording as tokens
-from paceline.round_simulator.events import StepClock
-from paceline.round_simulator.replay import ReplayDraftModel, ReplayTarget
-from paceline.round_simulator.step_times import StepTimes
+from paceline.advisor import recording as tokens
+from paceline.advisor.step_times import StepTimes
 from paceline.types.params import SamplingParams
 
+from bench.round_simulator.events import StepClock
+from bench.round_simulator.replay import ReplayDraftModel, ReplayTarget
 from bench.speculation.replay.recording import Position, Recording
 
 Curve = tuple[tuple[int, float], ...]  # (rows, seconds)

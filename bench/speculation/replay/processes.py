@@ -17,12 +17,12 @@ from typing import NamedTuple
 import uvloop
 from paceline.draft import service as draft_service
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.round_simulator.events import StepClock
 from paceline.runtime.rpc.server import WorkerServer
 from paceline.runtime.worker.service import WorkerService
 from paceline.verifier import service as verifier_service
 
 from bench.lib.small_cluster import serving
+from bench.round_simulator.events import StepClock
 from bench.speculation.replay.engine import DRAFT_CURVE, NETWORK_S, TARGET_CURVE, Curve, draft_engine, target_engine
 from bench.speculation.replay.recording import load_recording
 from bench.speculation.replay.workers import replay_draft_worker, replay_verifier

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 from paceline.advisor.measurement.generation import generate
 from paceline.advisor.measurement.scoring import open_session, score_draft_model, score_translated_model
+from paceline.advisor.recording import Exchange, Prediction
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import RUNNERS_UP, Engine
 from paceline.engine.loader import cache_folder
-from paceline.round_simulator.recording import Exchange, Prediction
 from paceline.text.codec import TextCodec, vocabularies_differ
 from paceline.types.params import SamplingParams
 

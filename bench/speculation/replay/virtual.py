@@ -3,16 +3,16 @@
 from dataclasses import dataclass
 from itertools import count
 
-from paceline.round_simulator.cluster import VirtualCluster
-from paceline.round_simulator.events import StepClock
-from paceline.round_simulator.services import FREE_SERVICES, ServiceTimes
-from paceline.round_simulator.step_times import Overheads, StepTimes
+from paceline.advisor.step_times import Overheads, StepTimes
 from paceline.router.rounds.counters import RoundCounters
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.processors import AheadMode
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed, Completed, Event
 
+from bench.round_simulator.cluster import VirtualCluster
+from bench.round_simulator.events import StepClock
+from bench.round_simulator.services import FREE_SERVICES, ServiceTimes
 from bench.speculation.replay.engine import (
     DRAFT_CURVE,
     KV_TOKENS,

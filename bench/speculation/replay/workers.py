@@ -1,8 +1,9 @@
 """Paceline's worker cores around replay engines, with a GPU's step budgets."""
 
 from paceline.drafters.model import DEVICE_STEP_TOKENS, ModelDrafter
-from paceline.round_simulator.replay import ReplayEngine
-from paceline.round_simulator.workers import (
+
+from bench.round_simulator.replay import ReplayEngine
+from bench.round_simulator.workers import (
     GPU_STEP_TOKENS,
     SimulatedDraftWorker,
     SimulatedVerifier,

@@ -7,7 +7,7 @@ FORMAT_VERSION = 1
 
 Method = Literal["ngram", "model", "self", "dspark", "dflash", "eagle3"]
 CHECKPOINT_METHODS = ("dspark", "dflash", "eagle3")
-Action = Literal["speculate", "use a published head", "use a draft pool", "train a drafter", "do not speculate"]
+Action = Literal["speculate", "use a published head", "use a draft pool", "do not speculate"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Capacity:
 class LoadPrediction:
     """Gains are ratios to plain decoding under the same load; below 1 is a loss."""
 
-    capacity: Capacity  # this and the next two: with Paceline's default, adaptive draft length
+    capacity: Capacity  # this and the next two: at the best draft length, or without drafts if all lose
     gain: Estimate
     gain_by_kind: dict[str, Estimate]  # of the requests of each kind, within the mixed traffic
     gain_by_k: dict[int, Estimate]  # with a fixed draft length
@@ -75,6 +75,24 @@ class TrainingPlan:
     assumed_gain: float  # of a trained drafter, from an assumed acceptance rate
     cache_tokens: int
     cache_bytes: int  # size of the target cache
+    commands: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class MeasuredCandidate:
+    candidate: DrafterOption
+    gain: Estimate  # of whole requests, with default settings
+    turns: int  # fewer than the others' if it had clearly lost
+
+
+@dataclass(frozen=True, slots=True)
+class Confirmation:
+    """The result of running the best candidates at the recommendation's load."""
+
+    plain_tokens_per_second: float  # of one request
+    candidates: tuple[MeasuredCandidate, ...]  # the fastest first
+    rivals: tuple[str, ...]  # the names of those that cannot be told apart from it
+    was_busy: bool  # other programs competed for the cores
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +104,9 @@ class Recommendation:
     candidate: DrafterOption | None = None  # what to serve now; None is plain decoding
     gain: Estimate | None = None  # of that candidate
     num_draft_tokens: int = 0  # its best fixed K, for systems that need one; 0 if every fixed K loses
-    training: TrainingPlan | None = None  # set if the action is to train a drafter
+    training: TrainingPlan | None = None  # set if a trained drafter might gain much more
+    is_measured: bool = False  # the gain is, and not predicted
+    doubt: str = ""  # why the run cannot tell that this is the best choice
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,3 +140,4 @@ class Advice:
     seconds: dict[str, float]  # wall time by phase
     format_version: int = FORMAT_VERSION
     memory_bytes: int | None = None  # of the machine or GPU, if known
+    confirmation: Confirmation | None = None

@@ -1,4 +1,4 @@
-"""Estimates two ways to draft that the advisor does not simulate: a published head, and a pool with a GPU of its own.
+"""Estimates two ways to draft that the advisor does not score: a published head, and a pool with a GPU of its own.
 
 A head is not scored, so its acceptance rate is assumed. A pool has that of a scored draft model.
 """
@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from paceline.advisor.advice import CandidatePrediction, DrafterOption
+from paceline.advisor.recording import Exchange
 from paceline.advisor.workload import traffic_weights
 from paceline.config.draft import DraftConfig
 from paceline.config.verifier import VllmConfig
@@ -16,7 +17,6 @@ from paceline.local.catalogue import PublishedDrafter, published_heads
 from paceline.local.gpu.model_size import STEP_TOKENS
 from paceline.local.gpu.speedup import HEAD_KINDS, SpeedupEstimator, head_drafting, pool_drafting
 from paceline.local.gpu.step_time import GpuModel
-from paceline.round_simulator.recording import Exchange
 
 
 class HeadEstimate(NamedTuple):

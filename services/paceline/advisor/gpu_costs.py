@@ -7,11 +7,11 @@ from typing import Annotated
 
 from pydantic import BaseModel, Field, ValidationError
 
+from paceline.advisor.step_times import StepTimes, gpu_step_times
 from paceline.engine.loader.footprint import Footprint
 from paceline.files.text import display_name, open_text
 from paceline.local.gpu.cards import Card
 from paceline.local.gpu.step_time import GpuModel
-from paceline.round_simulator.step_times import StepTimes, gpu_step_times
 from paceline.types.errors import Described, InvalidRequest
 
 REPORT_PREFIX = "step costs: "

@@ -8,6 +8,8 @@ from typing import Protocol
 from paceline.advisor.advice import CHECKPOINT_METHODS, CostSource, DrafterOption, Target
 from paceline.advisor.candidates import ModelFiles
 from paceline.advisor.gpu_costs import GpuReport, estimate_step_times
+from paceline.advisor.recording import MAX_DRAFT_TOKENS, Exchange
+from paceline.advisor.step_times import SHARED_CORES, SPARE_CORES, Overheads, StepTimes, gpu_step_times
 from paceline.advisor.workload import traffic_weights
 from paceline.engine.hardware import processor
 from paceline.engine.kv_cache.host_memory import available_bytes
@@ -15,8 +17,6 @@ from paceline.engine.loader import resolver
 from paceline.local.checkpoint import Checkpoint
 from paceline.local.gpu.cards import Card
 from paceline.local.gpu.step_time import GpuModel
-from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange
-from paceline.round_simulator.step_times import SHARED_CORES, SPARE_CORES, Overheads, StepTimes, gpu_step_times
 from paceline.runtime.machine.cores import usable_cores
 from paceline.types.errors import Described, InvalidRequest
 

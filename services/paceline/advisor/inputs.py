@@ -9,6 +9,7 @@ from paceline.advisor.gpu_costs import read_gpu_report
 from paceline.advisor.hardware import EstimatedGpu, Hardware, LocalCpu, ReportedGpu
 from paceline.advisor.options import DEFAULT_MAX_TOKENS, Options
 from paceline.advisor.progress import RunProgress
+from paceline.advisor.recording import Exchange
 from paceline.advisor.run import Job
 from paceline.advisor.workload import count_kinds, encode_prompt, read_audited, stratified_sample
 from paceline.audit.filters import parse_since, request_filter
@@ -18,7 +19,6 @@ from paceline.engine.loader import resolver
 from paceline.files.prompts import Prompt, load_prompts
 from paceline.local.gpu.cards import CARDS
 from paceline.local.spec import NO_MODEL
-from paceline.round_simulator.recording import Exchange
 from paceline.text.codec import TextCodec
 from paceline.types.params import SamplingParams
 
@@ -71,6 +71,7 @@ def prepare_job(options: Options, progress: RunProgress) -> Job:
         device=options.device,
         threads=options.threads,
         verifiers=options.verifiers,
+        confirms=options.confirm and not on_gpu,
     )
 
 

@@ -50,6 +50,7 @@ class Options:
     html_file: Path | None
     emit: str | None
     resume: bool
+    confirm: bool
 
     def __post_init__(self) -> None:
         on_gpu = self.gpu is not None or self.gpu_report is not None
@@ -143,12 +144,17 @@ class Options:
     help="Print the recommendation as that system's settings. The tables then go to stderr.",
 )
 @click.option("--resume/--no-resume", default=True, help="Save answers and scores for a week, and reuse saved ones.")
+@click.option(
+    "--confirm/--no-confirm",
+    default=True,
+    help="Run the best candidates on local clusters, in turns with plain decoding. Not done for a GPU.",
+)
 def command(**options: Any) -> Options:
-    """Predict what speculative decoding gains on PROMPTS, and recommend a drafter. Needs no cluster.
+    """Find what speculative decoding gains on PROMPTS, and recommend a drafter. Needs no running cluster.
 
     PROMPTS is a file or a folder of JSON, CSV or text files. Each file of a folder is a kind of prompt, as is each
     category of a single file. The target answers them once, and every candidate is scored against those answers.
-    N-gram lookup is always a candidate.
+    The best are then run. N-gram lookup is always a candidate.
     """
     check_outputs(options["prompts"], options["gpu_report"])
     return Options(**options)

@@ -1,19 +1,17 @@
-"""Turns simulated request durations into gains with intervals, throughput, cost and memory."""
+"""Turns predicted machine times into gains with intervals, throughput, cost and memory."""
 
 import math
 import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from paceline.advisor.advice import CandidatePrediction, Capacity, DrafterOption, Estimate, KindSummary, LoadPrediction
-from paceline.advisor.simulation.adaptive import Deployment, ScoredDrafter, simulate
-from paceline.advisor.simulation.fixed_length import FixedLengthModel
+from paceline.advisor.recording import MAX_DRAFT_TOKENS, Exchange, RoundCounts
+from paceline.advisor.round_model import Deployment, FixedLengthModel, ScoredDrafter
 from paceline.advisor.workload import traffic_weights
 from paceline.engine.loader.footprint import Footprint
-from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange, RoundCounts
 
 # Standard deviations of the logarithm of a gain.
-MEASURED_COST_ERROR = 0.07  # covers what the simulation leaves out; a higher measured timing noise replaces it
+MEASURED_COST_ERROR = 0.07  # covers what the model leaves out; a higher measured timing noise replaces it
 ESTIMATED_COST_ERROR = 0.2  # about that of the step times, in `bench gpu_steps`
 PROMPT_SPREAD = 0.3  # between prompts; it counts as one observation, so that a few similar prompts do not look certain
 _Z = statistics.NormalDist().inv_cdf(0.975)
@@ -62,13 +60,6 @@ def _indices_by_kind(exchanges: Sequence[Exchange]) -> dict[str, list[int]]:
     return dict(sorted(indices.items()))
 
 
-@dataclass(frozen=True, slots=True)
-class _Baseline:
-    streams: int
-    durations_s: list[float]
-    fixed: FixedLengthModel
-
-
 class Predictor:
     """Compares drafters with plain decoding at each load."""
 
@@ -84,22 +75,19 @@ class Predictor:
         self._target_size = target_size
         self._hourly_price = 1.0 if hourly_price is None else hourly_price
         self._cost_error = max(cost_error, deployment.target_times.noise)
-        self._baselines = {
-            streams: _Baseline(streams, simulate(deployment, None, streams), FixedLengthModel(deployment, streams))
-            for streams in sorted(set(loads))
-        }
+        self._models = {streams: FixedLengthModel(deployment, streams) for streams in sorted(set(loads))}
 
     def plain(self) -> tuple[Capacity, ...]:
-        return tuple(self._capacity(item.streams, item.durations_s) for item in self._baselines.values())
+        return tuple(self._capacity(streams, model.plain()) for streams, model in self._models.items())
 
     def predict(self, candidate: DrafterOption, drafter: ScoredDrafter, size: Footprint) -> CandidatePrediction:
         counts = self._round_counts(drafter)
-        loads = [self._predict_load(baseline, drafter, size, counts) for baseline in self._baselines.values()]
+        loads = [self._predict_load(streams, drafter, size, counts) for streams in self._models]
         return CandidatePrediction(candidate, self._accepted_lengths(counts), tuple(loads))
 
     def trained_drafter_gain(self, streams: int) -> float:
         """Return the gain of a drafter that has yet to be trained, at its best draft length."""
-        fixed = self._baselines[streams].fixed
+        fixed = self._models[streams]
         total = self._deployment.total
         fastest_s = min(
             total(fixed.hypothetical(ASSUMED_ACCEPTANCE, ASSUMED_COST_SHARE, k)) for k in range(1, MAX_DRAFT_TOKENS)
@@ -123,35 +111,28 @@ class Predictor:
         return lengths
 
     def _predict_load(
-        self, baseline: _Baseline, drafter: ScoredDrafter, size: Footprint, counts: _CountsByLength
+        self, streams: int, drafter: ScoredDrafter, size: Footprint, counts: _CountsByLength
     ) -> LoadPrediction:
-        exchanges = self._deployment.exchanges
+        exchanges, model = self._deployment.exchanges, self._models[streams]
         weights = traffic_weights(exchanges)
-        drafter_noise = drafter.times.noise if drafter.times else 0.0
-        cost_error = max(self._cost_error, drafter_noise)
-        durations_s = simulate(self._deployment, drafter, baseline.streams)
-        gain = estimate_gain(baseline.durations_s, durations_s, cost_error, weights)
+        cost_error = max(self._cost_error, drafter.times.noise if drafter.times else 0.0)
+        plain_s = model.plain()
+        fixed_s = {k: model.speculative(drafter, by_exchange) for k, by_exchange in counts.items()}
+        by_length = {k: estimate_gain(plain_s, seconds, cost_error, weights) for k, seconds in fixed_s.items()}
 
-        by_kind = {}
-        for kind, indices in _indices_by_kind(exchanges).items():
-            plain_s = [baseline.durations_s[index] for index in indices]
-            speculative_s = [durations_s[index] for index in indices]
-            by_kind[kind] = estimate_gain(plain_s, speculative_s, cost_error)
+        # The adaptive length does about as well as the best fixed one, and stops drafting where all of them lose.
+        adaptive_s = min(plain_s, *fixed_s.values(), key=self._deployment.total)
+        by_kind = {
+            kind: estimate_gain([plain_s[at] for at in indices], [adaptive_s[at] for at in indices], cost_error)
+            for kind, indices in _indices_by_kind(exchanges).items()
+        }
+        gain = estimate_gain(plain_s, adaptive_s, cost_error, weights)
+        return LoadPrediction(self._capacity(streams, adaptive_s, size), gain, by_kind, by_length)
 
-        # Fixed lengths have their own model of time, so they are compared with plain decoding in that model.
-        fixed_plain_s = baseline.fixed.plain()
-        by_length = {}
-        for k, by_exchange in counts.items():
-            fixed_s = baseline.fixed.speculative(drafter, by_exchange)
-            by_length[k] = estimate_gain(fixed_plain_s, fixed_s, cost_error, weights)
-
-        return LoadPrediction(self._capacity(baseline.streams, durations_s, size), gain, by_kind, by_length)
-
-    def _capacity(self, streams: int, durations_s: Sequence[float], *drafter_sizes: Footprint) -> Capacity:
+    def _capacity(self, streams: int, machine_s: Sequence[float], *drafter_sizes: Footprint) -> Capacity:
         exchanges = self._deployment.exchanges
         total = self._deployment.total
-        num_tokens = total(len(exchange.output) for exchange in exchanges)
-        tokens_per_s = streams * num_tokens / total(durations_s)  # Little's law
+        tokens_per_s = total(len(exchange.output) for exchange in exchanges) / total(machine_s)
         price_per_million = self._hourly_price * 1e6 / (3600 * tokens_per_s)
 
         # The longest request must fit beside typical ones.

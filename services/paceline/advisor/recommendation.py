@@ -1,4 +1,4 @@
-"""Chooses between the best candidate, a published head, a draft pool, training a drafter and not speculating."""
+"""Chooses between the best candidate, a published head, a draft pool and not speculating."""
 
 import shlex
 from collections.abc import Sequence
@@ -8,6 +8,7 @@ from paceline.advisor.advice import (
     CHECKPOINT_METHODS,
     Advice,
     CandidatePrediction,
+    Confirmation,
     DrafterOption,
     LoadPrediction,
     Recommendation,
@@ -19,6 +20,7 @@ from paceline.advisor.emit import Emitted, emit, up_command
 from paceline.advisor.emit.settings import as_comments
 from paceline.advisor.emit.up import pool_command
 from paceline.advisor.gpu_alternatives import HeadEstimate, PoolEstimate
+from paceline.evaluation.paired import MIN_TURNS
 
 MIN_GAIN = 1.05  # less is within the error of the prediction, and does not justify another service
 GOOD_GAIN = 1.5  # from here on, training is not proposed
@@ -40,16 +42,22 @@ def recommend(
     head: HeadEstimate | None = None,
     *,
     pool: PoolEstimate | None = None,
+    confirmation: Confirmation | None = None,
 ) -> Recommendation:
-    fitting = _fitting(predictions, constraints)
+    fitting = fitting_options(predictions, constraints)
     if not fitting:
         reason = "No candidate fits in memory at this load. Use fewer streams, or a smaller or quantised model."
         return Recommendation("do not speculate", constraints.streams, reason, (up_command(target, None),))
-    candidate, load = max(fitting, key=lambda option: option[1].gain.value)
-    serving = _serve(target, candidate, load)
+    if confirmation is None:
+        candidate, load = max(fitting, key=lambda option: option[1].gain.value)
+        serving = _serve(target, candidate, load)
+    else:
+        candidate = confirmation.candidates[0].candidate
+        load = replace(dict(fitting)[candidate], gain=confirmation.candidates[0].gain)
+        serving = replace(_serve(target, candidate, load, is_measured=True), doubt=_doubt(confirmation))
     has_checkpoint = any(item.candidate.method in CHECKPOINT_METHODS for item in predictions)
     gain = max(1.0, load.gain.value)
-    best = f"The best candidate, {candidate.name}, runs at {load.gain.value:.2f} times the speed of plain decoding"
+    best = f"The best candidate, {candidate.name}, would run at {load.gain.value:.2f} times the speed of plain decoding"
     pool_gain = pool.gain_per_gpu if pool else 0.0
     if head is not None and not has_checkpoint and head.gain >= max(MIN_ASSUMED_ADVANTAGE * gain, pool_gain):
         reason = (
@@ -64,14 +72,21 @@ def recommend(
         return replace(serving, action="use a draft pool", reason=reason, commands=(command,))
     if has_checkpoint or gain >= GOOD_GAIN or training.assumed_gain < MIN_ASSUMED_ADVANTAGE * gain:
         return serving
-    reason = (
-        f"{best}, but verifying draft tokens is cheap here: "
-        f"a trained drafter could reach about {training.assumed_gain:.1f}. "
-        "Replace PROMPTS below with as many of your prompts as you have."
-    )
-    return replace(
-        serving, action="train a drafter", reason=reason, commands=_training_commands(target), training=training
-    )
+    return replace(serving, training=replace(training, commands=_training_commands(target)))
+
+
+def _doubt(confirmation: Confirmation) -> str:
+    best = confirmation.candidates[0]
+    if confirmation.was_busy:
+        return "other programs were using this machine's cores; run the command again when it is idle"
+    if best.turns < MIN_TURNS:
+        return "too few requests finished in time; lower --max-tokens or --streams"
+    if best.gain.low < 1 < MIN_GAIN < best.gain.high:
+        return f"{best.candidate.name} may be no faster than plain decoding; a higher --limit narrows the interval"
+    if confirmation.rivals and best.gain.value >= MIN_GAIN:
+        rivals = " and ".join(confirmation.rivals)
+        return f"{rivals} may be as fast as {best.candidate.name}; a higher --limit narrows the intervals"
+    return ""
 
 
 def settings_for(system: str, advice: Advice) -> Emitted:
@@ -80,7 +95,7 @@ def settings_for(system: str, advice: Advice) -> Emitted:
     emitted = emit(system, target, recommendation)
     if emitted.supported or recommendation.candidate is None:
         return emitted
-    options = _fitting(advice.candidates, Constraints(recommendation.streams, advice.memory_bytes))
+    options = fitting_options(advice.candidates, Constraints(recommendation.streams, advice.memory_bytes))
     for candidate, load in sorted(options, key=lambda option: -option[1].gain.value):
         second = _serve(target, candidate, load)
         if second.num_draft_tokens:
@@ -94,7 +109,7 @@ def settings_for(system: str, advice: Advice) -> Emitted:
     return emitted
 
 
-def _fitting(
+def fitting_options(
     predictions: Sequence[CandidatePrediction], constraints: Constraints
 ) -> list[tuple[DrafterOption, LoadPrediction]]:
     limit = constraints.memory_bytes
@@ -106,22 +121,26 @@ def _fitting(
     ]
 
 
-def _serve(target: Target, candidate: DrafterOption, load: LoadPrediction) -> Recommendation:
+def _serve(
+    target: Target, candidate: DrafterOption, load: LoadPrediction, *, is_measured: bool = False
+) -> Recommendation:
     streams, gain = load.capacity.streams, load.gain
-    speed = f"runs at {gain.value:.2f} times the speed of plain decoding ({gain.low:.2f} to {gain.high:.2f})"
+    verb = "ran" if is_measured else "is predicted to run"
+    speed = f"{verb} at {gain.value:.2f} times the speed of plain decoding ({gain.low:.2f} to {gain.high:.2f})."
+    caveat = "" if is_measured else " It has not been run, so check with `paceline eval`."
     if gain.value < MIN_GAIN:
-        reason = f"No candidate gains {MIN_GAIN - 1:.0%}. The best, {candidate.name}, {speed}."
-        return Recommendation("do not speculate", streams, reason, (up_command(target, None),))
+        reason = f"No candidate gains {MIN_GAIN - 1:.0%}. The best, {candidate.name}, {speed}{caveat}"
+        return Recommendation("do not speculate", streams, reason, (up_command(target, None),), is_measured=is_measured)
     best_k = max(load.gain_by_k, key=lambda k: load.gain_by_k[k].value)
-    doubt = " That interval reaches below 1, so check with `paceline eval`." if gain.low < 1 else ""
     return Recommendation(
         "speculate",
         streams,
-        f"With {candidate.name}, the model {speed}.{doubt}",
+        f"With {candidate.name}, the model {speed}{caveat}",
         (up_command(target, candidate),),
         candidate,
         gain,
         num_draft_tokens=best_k if load.gain_by_k[best_k].value > 1 else 0,
+        is_measured=is_measured,
     )
 
 

@@ -1,5 +1,7 @@
 """One run of the advisor: from checked inputs to its advice."""
 
+import asyncio
+import gc
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
@@ -14,19 +16,20 @@ from paceline.advisor.advice import (
     TrainingPlan,
 )
 from paceline.advisor.candidates import ModelFiles
+from paceline.advisor.confirmation import Workload, confirm
 from paceline.advisor.gpu_alternatives import GpuAlternatives, HeadEstimate, PoolEstimate
 from paceline.advisor.hardware import Hardware, runs_on_vllm
 from paceline.advisor.measurement.runner import ModelRunner
 from paceline.advisor.prediction import ESTIMATED_COST_ERROR, MEASURED_COST_ERROR, Predictor, summarise_kinds
 from paceline.advisor.progress import RunProgress
-from paceline.advisor.recommendation import Constraints, recommend
-from paceline.advisor.simulation.adaptive import Deployment
+from paceline.advisor.recommendation import Constraints, fitting_options, recommend
+from paceline.advisor.recording import MAX_DRAFT_TOKENS, Exchange
+from paceline.advisor.round_model import Deployment
+from paceline.advisor.step_times import StepTimes
 from paceline.advisor.store import ResultStore
 from paceline.datasets.layout import SampleShape
 from paceline.datasets.plan import DEEPSPEC_LAYERS, DatasetPlan
 from paceline.local.catalogue import published_drafters
-from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange
-from paceline.round_simulator.step_times import StepTimes
 from paceline.runtime.machine.cores import usable_cores
 from paceline.terminal.sizes import format_bytes
 from paceline.types.errors import PacelineError
@@ -53,6 +56,7 @@ class Job:
     device: str = "cpu"
     threads: int | None = None
     verifiers: int = 1  # that could share a draft GPU
+    confirms: bool = False
 
 
 def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
@@ -64,9 +68,8 @@ def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
     note_noise(job.target.model_id, target_times, progress.note)
     target_size = job.files.target_footprint(job.target.weights)
     cost_error = ESTIMATED_COST_ERROR if job.hardware.costs.is_estimate else MEASURED_COST_ERROR
-    with progress.phase("simulate", "simulating plain decoding"):
-        deployment = Deployment(exchanges, target_times, job.hardware.overheads, on_gpu)
-        predictor = Predictor(deployment, job.loads, target_size, job.hourly_price, cost_error)
+    deployment = Deployment(exchanges, target_times, job.hardware.overheads)
+    predictor = Predictor(deployment, job.loads, target_size, job.hourly_price, cost_error)
     predictions, skipped = [], list(job.skipped)
     for candidate in job.candidates:
         times = None if candidate.method == "ngram" else job.hardware.draft_times(candidate, exchanges)
@@ -80,7 +83,7 @@ def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
         note_noise(candidate.name, drafter.times, progress.note)
         if drafter.times is not None and candidate.method in CHECKPOINT_METHODS:
             drafter = replace(drafter, times=deployment.overheads.with_features(drafter.times))
-        with progress.phase("simulate", f"simulating {candidate.name}"):
+        with progress.phase("simulate", f"predicting the gain of {candidate.name}"):
             predictions.append(
                 predictor.predict(candidate, drafter, job.files.draft_footprint(candidate, on_gpu=on_gpu))
             )
@@ -89,6 +92,12 @@ def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
     training = TrainingPlan(predictor.trained_drafter_gain(streams), cache.tokens, cache.total_bytes)
     head, pool = _gpu_alternatives(job, exchanges, predictions, progress.note)
     _note_caveats(job, deployment, predictor.plain(), predictions, progress.note)
+    constraints, confirmation = Constraints(streams, memory_bytes), None
+    if job.confirms:
+        del runner
+        gc.collect()  # frees the models for the clusters
+        workload = Workload(job.target, exchanges, streams, job.threads, threads)
+        confirmation = asyncio.run(confirm(workload, fitting_options(predictions, constraints), progress))
     return Advice(
         target=job.target,
         answers=job.origin,
@@ -99,11 +108,12 @@ def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
         candidates=tuple(predictions),
         skipped=tuple(skipped),
         recommendation=recommend(
-            job.target, predictions, Constraints(streams, memory_bytes), training, head, pool=pool
+            job.target, predictions, constraints, training, head, pool=pool, confirmation=confirmation
         ),
         notes=tuple(progress.notes),
         seconds=dict(progress.seconds),
         memory_bytes=memory_bytes,
+        confirmation=confirmation,
     )
 
 

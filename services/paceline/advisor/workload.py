@@ -8,14 +8,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from paceline.advisor.recording import Exchange
 from paceline.audit.reading import AuditedResponse, Search, read_events, read_responses
 from paceline.audit.records import Record
 from paceline.config.common import WEIGHTS
 from paceline.files.prompts import Prompt
-from paceline.round_simulator.recording import Exchange
 from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest, quoted
 from paceline.types.params import SamplingParams
+from paceline.types.requests import EVALUATION
 
 DEFAULT_KIND, OTHER_KINDS = "unlabelled", "other"
 MAX_KINDS = 12  # more would leave too few prompts for each
@@ -130,6 +131,8 @@ def _why_unusable(response: AuditedResponse, model_id: str) -> str:
         return f"answered by {request['model']}"
     if not request.get("prompt"):
         return f"the content policy is {request['content']}, which keeps no token ids"
+    if request.get("purpose") == EVALUATION:
+        return "sent by `paceline eval`"
     if request.get("replay_of") or request["choice"] or request["options"].get("verification_mode") == "rejection":
         return "a replay, an additional choice or a request in rejection mode"
     return ""

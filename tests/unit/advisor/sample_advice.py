@@ -34,7 +34,9 @@ def sample_advice(
     kinds: Sequence[str] = KINDS,
     streams: Sequence[int] = (1, 8, 32),
     action: Action = "speculate",
+    *,
     is_estimate: bool = False,
+    trains: bool = False,
 ) -> Advice:
     """Later candidates gain less and have a smaller largest K; higher loads gain less, down to losses."""
     candidates = tuple(
@@ -50,8 +52,8 @@ def sample_advice(
         chosen = replace(
             chosen, candidate=candidates[0].candidate, gain=candidates[0].loads[0].gain, num_draft_tokens=3
         )
-    if action == "train a drafter":
-        chosen = replace(chosen, training=TrainingPlan(2.1, 2_000_000, 12 * 2**30))
+    if trains:
+        chosen = replace(chosen, training=TrainingPlan(2.1, 2_000_000, 12 * 2**30, ("paceline train",)))
     return Advice(
         Target("HuggingFaceTB/SmolLM2-1.7B-Instruct", "SmolLM2-1.7B-Instruct", "int8"),
         "generated at temperature 0, up to 128 tokens",
@@ -69,7 +71,7 @@ def sample_advice(
 
 def hostile_advice() -> Advice:
     """Every field that holds a user's text holds markup, terminal controls and a lone surrogate."""
-    advice = sample_advice([HOSTILE], [HOSTILE], action="train a drafter")
+    advice = sample_advice([HOSTILE], [HOSTILE], trains=True)
     return replace(
         advice,
         target=Target(HOSTILE, HOSTILE, HOSTILE),
@@ -105,7 +107,7 @@ def _load(rank: int, streams: int, kinds: Sequence[str]) -> LoadPrediction:
 
 SAMPLES = {
     "typical": sample_advice(),
-    "estimate": sample_advice(action="train a drafter", is_estimate=True),
+    "estimate": sample_advice(trains=True, is_estimate=True),
     "losses": sample_advice(streams=(64, 256), action="do not speculate"),
     "no candidates": sample_advice(names=(), action="do not speculate"),
     "one of each": sample_advice(NAMES[:1], KINDS[:1], (1,)),

@@ -63,11 +63,12 @@ def test_it_recommends_a_good_draft_model_in_every_format(tmp_path, capsys):
         assert (len(load["gain_by_kind"]), len(load["gain_by_k"])) == (2, 8)
 
 
-@pytest.mark.parametrize(("steps", "action"), [(CHEAP_ROWS, "train a drafter"), (COSTLY_ROWS, "do not speculate")])
-def test_a_slow_draft_model_is_not_recommended(tmp_path, steps, action):
+@pytest.mark.parametrize(("steps", "trains"), [(CHEAP_ROWS, True), (COSTLY_ROWS, False)])
+def test_a_slow_draft_model_is_not_recommended(tmp_path, steps, trains):
     write_report(tmp_path, steps, draft_s=0.04)
     recommendation = run(tmp_path)["recommendation"]
-    assert (recommendation["action"], recommendation["candidate"]) == (action, None)
+    assert (recommendation["action"], recommendation["candidate"]) == ("do not speculate", None)
+    assert bool(recommendation["training"]) == trains
 
 
 def test_rare_kinds_count_by_their_share_of_the_traffic(tmp_path):
@@ -120,10 +121,24 @@ def test_answers_are_not_reused_for_other_options(tmp_path, capsys, change):
 
 
 def test_steps_are_timed_on_this_machine_by_default(tmp_path):
-    advice = run(tmp_path, "--draft-model", DRAFT, base=["prompts.jsonl", "--model", TARGET, "--max-tokens", "4"])
+    advice = run(
+        tmp_path, "--draft-model", DRAFT, base=["prompts.jsonl", "--model", TARGET, "--max-tokens", "4", "--no-confirm"]
+    )
     assert advice["costs"]["description"].startswith("measured on this machine")
     assert [capacity["streams"] for capacity in advice["plain"]] == [1, 8, 32]
     assert len(advice["candidates"]) == 2
+
+
+def test_the_recommendation_is_run_on_a_cluster_by_default(tmp_path, capsys):
+    advice = run(tmp_path, "--no-suggest", base=["prompts.jsonl", "--model", TARGET, "--max-tokens", "8"])
+    (measured,) = advice["confirmation"]["candidates"]
+    assert (measured["candidate"]["name"], measured["turns"], advice["recommendation"]["is_measured"]) == (
+        "ngram",
+        8,
+        True,
+    )
+    assert f"ran at {measured['gain']['value']:.2f} times" in advice["recommendation"]["reason"]
+    assert "Measured gain at 1 stream" in capsys.readouterr().out
 
 
 async def test_audited_answers_need_no_target_and_respect_the_content_policy(tmp_path):

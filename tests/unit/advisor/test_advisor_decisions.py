@@ -19,13 +19,13 @@ from paceline.advisor.advice import (
 from paceline.advisor.gpu_alternatives import GpuAlternatives
 from paceline.advisor.prediction import estimate_gain
 from paceline.advisor.recommendation import Constraints, recommend, settings_for
+from paceline.advisor.recording import Exchange
 from paceline.advisor.report.content import recommendation_facts
 from paceline.advisor.workload import stratified_sample
 from paceline.cli.serving import up
 from paceline.local.gpu.cards import CARDS
 from paceline.local.gpu.step_time import GpuModel
 from paceline.local.vllm_launch import head_model
-from paceline.round_simulator.recording import Exchange
 from paceline.training import __main__ as train
 from paceline.training.capture import options as capture
 from paceline.types.params import SamplingParams
@@ -150,25 +150,25 @@ def test_no_fixed_length_is_named_if_all_lose():
 
 
 @pytest.mark.parametrize(
-    ("candidate", "gain", "trained", "action"),
+    ("candidate", "gain", "trained", "action", "trains"),
     [
-        (NGRAM, 1.0, 1.8, "train a drafter"),
-        (SMALL, 1.3, 1.8, "train a drafter"),
-        (SMALL, 1.3, 1.5, "speculate"),
-        (SMALL, 1.6, 3.0, "speculate"),
-        (NGRAM, 0.9, 1.2, "do not speculate"),
-        (DrafterOption("mine", "dspark", "/mine"), 1.0, 1.8, "do not speculate"),
+        (NGRAM, 1.0, 1.8, "do not speculate", True),
+        (SMALL, 1.3, 1.8, "speculate", True),
+        (SMALL, 1.3, 1.5, "speculate", False),
+        (SMALL, 1.6, 3.0, "speculate", False),
+        (NGRAM, 0.9, 1.2, "do not speculate", False),
+        (DrafterOption("mine", "dspark", "/mine"), 1.0, 1.8, "do not speculate", False),
     ],
 )
-def test_training_is_proposed_only_if_it_would_gain_much_more(candidate, gain, trained, action):
+def test_training_is_proposed_only_if_it_would_gain_much_more(candidate, gain, trained, action, trains):
     chosen = choose(prediction(candidate, {1: gain}), trained=trained)
-    assert (chosen.action, chosen.training is not None) == (action, action == "train a drafter")
+    assert (chosen.action, chosen.training is not None) == (action, trains)
 
 
 @pytest.mark.parametrize("weights", [None, "w8a8"])
 def test_the_training_commands_parse_and_agree(weights):
     target, predictions = replace(TARGET, weights=weights or ""), [prediction(NGRAM, {1: 1.0})]
-    commands = recommend(target, predictions, Constraints(1), TrainingPlan(2.0, 10, 1000)).commands
+    commands = recommend(target, predictions, Constraints(1), TrainingPlan(2.0, 10, 1000)).training.commands
     capturing, training, serving = map(shlex.split, commands)
     assert capture.command.make_context("capture", capturing[3:]).params["weights"] == weights
     assert up.command.make_context("up", serving[2:]).params["weights"] == weights

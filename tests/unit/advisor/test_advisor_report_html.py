@@ -48,10 +48,9 @@ def test_marks_are_at_their_values_on_the_labelled_axis() -> None:
         assert read == pytest.approx([gain.value, gain.low, gain.high])
 
 
-def test_the_adaptive_length_is_a_level_and_not_part_of_the_curve() -> None:
+def test_each_curve_joins_the_draft_lengths_of_its_candidate() -> None:
     series = plots(SAMPLES["typical"])["k"].series
     assert [len(each.lines) for each in series] == [7, 6, 5, 4]
-    assert all(each.level == each.marks[-1][0][1] for each in series)
 
 
 def test_a_gain_of_exactly_one_has_an_axis() -> None:

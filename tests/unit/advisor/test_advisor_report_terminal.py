@@ -25,7 +25,7 @@ def test_the_tables_hold_the_predictions() -> None:
     assert "1 SmolLM2-135M-Instruct 1.70 (1.60–1.80) 20.4 13.6 2.45 GB 3" in shown
     assert "32 self 0.88 (0.83–0.93) 120 2.32 3.49 GB none" in shown
     assert "code 12 1.87 (1.76–1.98) 1.64 (1.54–1.73) 0.97 (0.91–1.03) 1.01 (0.95–1.07)" in shown
-    assert "self 1.12 1.02 1.07 1.09 1.07 1.02 – – –" in shown
+    assert "self 1.02 1.07 1.09 1.07 1.02 – – –" in shown
     assert "- Qwen3-0.6B: its tokenizer differs from the target's" in shown
     assert f"- {NAMES[0]}: {SOURCE}" in shown
 
@@ -33,8 +33,8 @@ def test_the_tables_hold_the_predictions() -> None:
 def test_kinds_and_draft_lengths_are_shown_at_the_recommended_load() -> None:
     advice = SAMPLES["typical"]
     shown = rows(render_text(replace(advice, recommendation=replace(advice.recommendation, streams=32))))
-    assert "Gain by kind of prompt at 32 streams" in shown
-    assert any(row.startswith("self 0.88 0.80") for row in shown)
+    assert "Predicted gain by kind of prompt at 32 streams" in shown
+    assert any(row.startswith("self 0.80") for row in shown)
 
 
 def test_columns_that_do_not_fit_continue_in_another_table() -> None:
@@ -47,7 +47,7 @@ def test_columns_that_do_not_fit_continue_in_another_table() -> None:
     ("name", "expected"),
     [
         ("typical", [f"Recommendation: Speculate with {NAMES[0]}", "Predicted gain 1.70 (1.60–1.80)"]),
-        ("estimate", [f"Until then speculate with {NAMES[0]}", "Target cache 12.9 GB for 2,000,000 tokens"]),
+        ("estimate", ["Estimated gain 1.70 (1.60–1.80)", "paceline train"]),
         ("losses", ["Recommendation: Do not speculate", "Load 64 concurrent requests"]),
     ],
 )
@@ -57,7 +57,7 @@ def test_the_recommendation_follows_the_notes(name: str, expected: list[str]) ->
 
 def test_every_table_and_the_recommendation_label_an_estimate() -> None:
     labelled = [row for row in rows(render_text(sample_advice(is_estimate=True))) if "ESTIMATE" in row]
-    assert [row.split()[0] for row in labelled] == ["Gain,", "Gain", "Gain", "Recommendation"]
+    assert [row.split()[0] for row in labelled] == [*["Predicted"] * 3, "Recommendation"]
     assert "estimate" not in render_text(sample_advice()).lower()
 
 

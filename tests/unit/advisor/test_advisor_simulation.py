@@ -7,24 +7,25 @@ from dataclasses import replace
 import pytest
 from paceline.advisor.advice import DrafterOption
 from paceline.advisor.measurement.generation import generate
-from paceline.advisor.measurement.scoring import score_block_drafter, score_draft_model
+from paceline.advisor.measurement.scoring import ngram_drafter, score_block_drafter, score_draft_model
 from paceline.advisor.measurement.timing import time_target
 from paceline.advisor.prediction import MEASURED_COST_ERROR, Predictor
+from paceline.advisor.recording import Exchange, Prediction, Recording
+from paceline.advisor.round_model import Deployment, FixedLengthModel, ScoredDrafter
 from paceline.advisor.run import note_noise
-from paceline.advisor.simulation.adaptive import ADAPTIVE, Deployment, ScoredDrafter, ngram_drafter, simulate
-from paceline.advisor.simulation.fixed_length import FixedLengthModel
+from paceline.advisor.step_times import Overheads, StepTimes
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.loader.footprint import Footprint
-from paceline.round_simulator.cluster import VirtualCluster
-from paceline.round_simulator.events import Device, EventScheduler, StepClock
-from paceline.round_simulator.recording import Exchange, Prediction, Recording
-from paceline.round_simulator.step_times import Overheads, StepTimes
-from paceline.round_simulator.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed, Completed
+
+from bench.round_simulator.cluster import VirtualCluster
+from bench.round_simulator.events import Device, EventScheduler, StepClock
+from bench.round_simulator.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
+from tests.unit.advisor.closed_loop import ADAPTIVE, simulate
 
 TARGET = FakeOptions(order=6, step_ms=40, row_ms=1)
 DRAFT = replace(TARGET, quality=0.8, step_ms=4, row_ms=0.1)
@@ -103,6 +104,15 @@ def test_the_closed_form_agrees_with_the_simulation(streams, k):
     model = FixedLengthModel(deployment, streams)
     counts = [drafter.recording.count_rounds(index, k) for index in range(len(exchanges))]
     assert sum(model.plain()) / sum(model.speculative(drafter, counts)) == pytest.approx(simulated, rel=0.06)
+
+
+def test_the_adaptive_length_is_predicted_to_gain_as_much_as_the_best_fixed_one():
+    deployment, drafter = scored(answered(count=24))
+    size = Footprint(0, 0, 0, 0)
+    (load,) = Predictor(deployment, [1], size, None, 0.0).predict(DrafterOption("d", "model"), drafter, size).loads
+    assert load.gain.value == max(gain.value for gain in load.gain_by_k.values())
+    served = sum(simulate(deployment, None, 1)) / sum(simulate(deployment, drafter, 1))
+    assert load.gain.value == pytest.approx(served, rel=0.1)
 
 
 def test_a_small_kv_cache_changes_no_answer():

@@ -9,9 +9,9 @@ from paceline.advisor.advice import Target
 from paceline.advisor.candidates import ModelFiles, suggested_candidates
 from paceline.advisor.gpu_costs import GpuReport
 from paceline.advisor.measurement.scoring import steps_per_target_token
+from paceline.advisor.recording import Exchange
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.round_simulator.recording import Exchange
 from paceline.types.params import SamplingParams
 from transformers import LlamaConfig
 
@@ -64,7 +64,8 @@ def test_a_draft_with_shorter_tokens_takes_more_steps():
 
 
 @pytest.mark.parametrize(("engine", "models"), [("native", ["demo"]), ("vllm", [])])
-def test_the_general_draft_is_suggested_for_a_cpu(tmp_path, engine, models):
+def test_the_general_draft_is_suggested_for_a_cpu(tmp_path, monkeypatch, engine, models):
+    monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
     target = Target(str(tmp_path), "unknown", engine=engine)
     suggested = suggested_candidates(target, ModelFiles(target.model, print), shipped=True)
     assert [item.model for item in suggested if item.method == "model"] == models

@@ -3,14 +3,14 @@
 from dataclasses import replace
 
 import pytest
-from paceline.round_simulator.cluster import VirtualCluster
-from paceline.round_simulator.events import Device, EventScheduler, StepClock
-from paceline.round_simulator.services import FREE_SERVICES, CpuTime, Interpreter
-from paceline.round_simulator.step_times import Overheads, StepTimes
+from paceline.advisor.step_times import Overheads, StepTimes
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed
 
+from bench.round_simulator.cluster import VirtualCluster
+from bench.round_simulator.events import Device, EventScheduler, StepClock
+from bench.round_simulator.services import FREE_SERVICES, CpuTime, Interpreter
 from bench.speculation.ablation import traffic
 from bench.speculation.ablation.modes import Policy, serving_time_s
 from bench.speculation.ablation.overlap import COMPARISONS

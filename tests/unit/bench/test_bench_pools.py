@@ -4,9 +4,9 @@ import random
 from dataclasses import replace
 
 import pytest
-from paceline.round_simulator.recording import Prediction
-from paceline.round_simulator.services import FREE_SERVICES
+from paceline.advisor.recording import Prediction
 
+from bench.round_simulator.services import FREE_SERVICES
 from bench.speculation.pools import in_engine
 from bench.speculation.pools.comparison import Comparison
 from bench.speculation.pools.fleets import H100, L40S, PAIRS, Point

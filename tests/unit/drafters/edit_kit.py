@@ -2,19 +2,20 @@
 
 from dataclasses import dataclass
 
+from paceline.advisor.recording import Exchange
+from paceline.advisor.step_times import SHARED_CORES, StepTimes
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.lookups.prediction import PredictionDrafter
-from paceline.round_simulator.cluster import VirtualCluster
-from paceline.round_simulator.events import StepClock
-from paceline.round_simulator.recording import Exchange
-from paceline.round_simulator.replay import ReplayTarget
-from paceline.round_simulator.step_times import SHARED_CORES, StepTimes
-from paceline.round_simulator.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.steering import Steering
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed, Completed
+
+from bench.round_simulator.cluster import VirtualCluster
+from bench.round_simulator.events import StepClock
+from bench.round_simulator.replay import ReplayTarget
+from bench.round_simulator.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 
 CPU_STEPS = StepTimes(tuple((rows, 0.33 + 0.035 * max(0, rows - 6)) for rows in (1, 6, 8, 16, 32, 64, 128)))
 FLAT_STEPS = StepTimes(((1, 0.33), (128, 0.34)))

@@ -1,14 +1,14 @@
 """Edits of a file, served in virtual time: lookups draft as far as it pays, within every limit."""
 
 import pytest
+from paceline.advisor.recording import Prediction, Recording
+from paceline.advisor.step_times import Overheads, StepTimes
 from paceline.config.router import RouterConfig
 from paceline.drafters.model import ModelDrafter
-from paceline.round_simulator.recording import Prediction, Recording
-from paceline.round_simulator.replay import ReplayDraftModel
-from paceline.round_simulator.step_times import Overheads, StepTimes
 from paceline.speculation.steering import Restriction, Scope
 from paceline.types.params import SpeculationMode, SpeculationParams
 
+from bench.round_simulator.replay import ReplayDraftModel
 from tests.unit.drafters.edit_kit import FLAT_STEPS, serve
 
 FILE = [token for line in range(100) for token in (1, 2, 3, 4, 5, 6, 300 + line, 7)]  # similar lines

@@ -67,6 +67,7 @@ def emit(system: str, target: Target, recommendation: Recommendation) -> Emitted
         f"{chosen.title}, from `paceline advise` on {target.model_id}.",
         f"Settings of this form were checked against {chosen.checked_against}.",
         f"Advice: {recommendation.action}. {recommendation.reason}",
+        *([f"The advice is uncertain: {recommendation.doubt}."] if recommendation.doubt else []),
         summary,
     ]
     text = as_comments([*header, *settings.notes]) + settings.body
@@ -95,5 +96,5 @@ def _translate(system: _System, target: Target, recommendation: Recommendation) 
     if not k:
         reason = f"{candidate.name} gains only with Paceline's adaptive draft length, and with no fixed one"
         return plain, f"This serves the model without speculation, because {reason}.", True
-    caveat = "The gain was predicted for Paceline, so measure it here."
+    caveat = "The gain above is Paceline's, with its adaptive length, so measure it here."
     return speculative, f"This drafts with {candidate.name}, at a fixed draft length of {k}. {caveat}", True

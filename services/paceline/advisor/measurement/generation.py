@@ -5,8 +5,8 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from paceline.advisor.measurement.prefill import prefill, run_step
+from paceline.advisor.recording import Exchange
 from paceline.engine.interface import Engine, Slice
-from paceline.round_simulator.recording import Exchange
 
 MAX_BATCH_SIZE = 64
 

@@ -11,13 +11,16 @@ from paceline.advisor.measurement import timing
 from paceline.advisor.measurement.generation import generate
 from paceline.advisor.measurement.prefill import max_length
 from paceline.advisor.measurement.scoring import (
+    ngram_drafter,
     score_block_drafter,
     score_draft_model,
     score_translated_model,
     steps_per_target_token,
 )
 from paceline.advisor.progress import RunProgress
-from paceline.advisor.simulation.adaptive import ScoredDrafter, ngram_drafter
+from paceline.advisor.recording import Exchange, Prediction, Recording
+from paceline.advisor.round_model import ScoredDrafter
+from paceline.advisor.step_times import StepTimes
 from paceline.advisor.store import ResultStore
 from paceline.config.draft import DraftConfig, HiddenDrafterConfig
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig
@@ -28,8 +31,6 @@ from paceline.drafters.translation.translator import Translator
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.interface import Engine
 from paceline.local.spec import SELF_WEIGHTS
-from paceline.round_simulator.recording import Exchange, Prediction, Recording
-from paceline.round_simulator.step_times import StepTimes
 from paceline.text.codec import codec_fingerprint
 from paceline.types.errors import InvalidRequest
 from paceline.verifier import assembly as verifying

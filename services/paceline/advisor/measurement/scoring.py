@@ -5,12 +5,14 @@ from dataclasses import replace
 from statistics import fmean
 
 from paceline.advisor.measurement.prefill import chunks, max_length, prefill, run_step
+from paceline.advisor.recording import MAX_DRAFT_TOKENS, Exchange, Prediction
 from paceline.advisor.workload import traffic_weights
+from paceline.config.draft import DraftConfig
 from paceline.drafters.interface import Drafter, DraftRequest, DraftSession, FeatureDrafter, Features
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.interface import RUNNERS_UP, Engine, Slice
-from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange, Prediction
 from paceline.types.messages import PrefixDigest, SparseDistribution
 
 _SESSION = "scoring"
@@ -106,3 +108,8 @@ def _read_features(target: Engine, projector: str, exchange: Exchange) -> bytes:
     (features,) = target.read_features([target.locate_features(_SESSION, projector, 0, len(tokens) - 1)])
     target.free(_SESSION)
     return features
+
+
+def ngram_drafter() -> NgramDrafter:
+    defaults = DraftConfig()
+    return NgramDrafter(defaults.ngram_min, defaults.ngram_max)

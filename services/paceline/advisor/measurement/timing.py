@@ -12,12 +12,12 @@ from functools import partial
 
 from paceline.advisor.measurement.prefill import GREEDY, max_length, prefill
 from paceline.advisor.measurement.scoring import open_session
+from paceline.advisor.recording import MAX_DRAFT_TOKENS, Exchange
+from paceline.advisor.step_times import StepTimes
 from paceline.advisor.workload import traffic_weights
 from paceline.drafters.interface import FEATURE_BYTES, Drafter, DraftRequest, FeatureDrafter, Features
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.interface import Engine, Slice, StepPlan
-from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange
-from paceline.round_simulator.step_times import StepTimes
 from paceline.types.errors import InvalidRequest
 
 MIN_PASSES = 3

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from paceline.advisor.advice import Advice, Capacity, Estimate, LoadPrediction
+from paceline.advisor.advice import Advice, Capacity, Confirmation, Estimate, LoadPrediction, TrainingPlan
 from paceline.terminal.sizes import format_bytes
 
 MISSING = "–"
@@ -41,28 +41,37 @@ def summary(advice: Advice) -> dict[str, str]:
 
 def headline(advice: Advice) -> str:
     chosen = advice.recommendation
-    if chosen.action == "speculate" and chosen.candidate:
-        return f"Speculate with {chosen.candidate.name}"
-    return chosen.action.capitalize()
+    action = (
+        f"speculate with {chosen.candidate.name}"
+        if chosen.action == "speculate" and chosen.candidate
+        else chosen.action
+    )
+    return f"Cannot tell; the best guess is: {action}" if chosen.doubt else action[0].upper() + action[1:]
 
 
 def recommendation_facts(advice: Advice) -> dict[str, str]:
     chosen = advice.recommendation
     facts = {"Load": counted(chosen.streams, "concurrent request")}
-    if chosen.action == "train a drafter":
-        facts["Until then"] = f"speculate with {chosen.candidate.name}" if chosen.candidate else "plain decoding"
+    if chosen.doubt:
+        facts["Doubt"] = chosen.doubt
     if chosen.action in {"use a published head", "use a draft pool"}:
         facts["Without it"] = f"speculate with {chosen.candidate.name}" if chosen.candidate else "plain decoding"
         return facts
     if chosen.gain:
-        facts["Estimated gain" if advice.costs.is_estimate else "Predicted gain"] = interval(chosen.gain)
+        origin = "Measured" if chosen.is_measured else "Estimated" if advice.costs.is_estimate else "Predicted"
+        facts[f"{origin} gain"] = interval(chosen.gain)
     if chosen.candidate:
-        fixed = f"the best fixed K is {chosen.num_draft_tokens}" if chosen.num_draft_tokens else "every fixed K loses"
-        facts["Draft length"] = f"adaptive; {fixed}"
-    if plan := chosen.training:
-        facts["After training"] = f"a gain of about {plan.assumed_gain:.2f}, from an assumed acceptance rate"
-        facts["Target cache"] = f"{format_bytes(plan.cache_bytes)} for {counted(plan.cache_tokens, 'token')}"
+        fixed = f"K = {chosen.num_draft_tokens} is the best" if chosen.num_draft_tokens else "every K loses"
+        facts["Draft length"] = f"adaptive; by the prediction for fixed lengths, {fixed}"
     return facts
+
+
+def training_idea(plan: TrainingPlan) -> str:
+    return (
+        f"Not tested: a trained drafter could gain about {plan.assumed_gain:.1f}, at an assumed acceptance rate. "
+        f"Its target cache takes {format_bytes(plan.cache_bytes)} for {counted(plan.cache_tokens, 'token')}. "
+        "To try it, replace PROMPTS with as many of your prompts as you have:"
+    )
 
 
 def sources(advice: Advice) -> dict[str, str]:
@@ -85,12 +94,12 @@ def draft_lengths(advice: Advice) -> list[int]:
 
 
 def tables(advice: Advice) -> dict[str, Table]:
-    """Return the tables that have content, by topic: load, kind and k."""
+    """Return the tables that have content, by topic: load, kind, k and measured."""
     result = {"load": _by_load(advice)}
     if loads := at_recommended_load(advice):
         where = f"at {counted(advice.recommendation.streams, 'stream')}"
         result["kind"] = Table(
-            labelled(advice, f"Gain by kind of prompt {where}"),
+            labelled(advice, f"Predicted gain by kind of prompt {where}"),
             "The gain of each kind's requests within the mixed traffic.",
             ["Kind", "Prompts", *loads],
             [
@@ -104,18 +113,33 @@ def tables(advice: Advice) -> dict[str, Table]:
         )
         lengths = draft_lengths(advice)
         result["k"] = Table(
-            labelled(advice, f"Gain by draft length {where}"),
-            "K is a fixed number of draft tokens per round. By default, Paceline adapts the length.",
-            ["Candidate", "Adaptive", *(f"K={k}" for k in lengths)],
+            labelled(advice, f"Predicted gain by draft length {where}"),
+            "K is a fixed number of draft tokens per round. The adaptive default is about as good as the best.",
+            ["Candidate", *(f"K={k}" for k in lengths)],
             [
-                [
-                    name,
-                    *(f"{gain.value:.2f}" if gain else MISSING for gain in (at.gain, *map(at.gain_by_k.get, lengths))),
-                ]
+                [name, *(f"{gain.value:.2f}" if gain else MISSING for gain in map(at.gain_by_k.get, lengths))]
                 for name, at in loads.items()
             ],
         )
+    if advice.confirmation is not None:
+        result["measured"] = _measured(advice.confirmation, advice.recommendation.streams)
     return result
+
+
+def _measured(confirmation: Confirmation, streams: int) -> Table:
+    plain_rate = confirmation.plain_tokens_per_second
+    rows = [["plain decoding", "1.00", f"{plain_rate:.1f}", str(confirmation.candidates[0].turns)]]
+    rows += [
+        [each.candidate.name, interval(each.gain), f"{plain_rate * each.gain.value:.1f}", str(each.turns)]
+        for each in confirmation.candidates
+    ]
+    caption = (
+        "Whole requests with default settings, which include drafts from the answers to other prompts. "
+        "Tokens/s are those of one request. A candidate that has clearly lost gets no further turns."
+    )
+    return Table(
+        f"Measured gain at {counted(streams, 'stream')}", caption, ["Candidate", "Gain", "Tokens/s", "Turns"], rows
+    )
 
 
 def _by_load(advice: Advice) -> Table:
@@ -132,7 +156,7 @@ def _by_load(advice: Advice) -> Table:
     price = advice.hourly_price
     unit = "in machine-hours" if price is None else f"at {price:g} per machine-hour"
     return Table(
-        labelled(advice, "Gain, cost and memory by load"),
+        labelled(advice, "Predicted gain, cost and memory by load"),
         f"Streams are concurrent requests. Cost is per million output tokens, {unit}.",
         ["Streams", "Candidate", "Gain", "Tokens/s", "Cost", "Memory", "Best fixed K"],
         rows,

@@ -11,7 +11,6 @@ Position = tuple[float, float]  # from the left and from the top
 Line = tuple[Position, Position]
 Gains = Mapping[str, Mapping[str, Estimate]]  # by candidate, then by category
 
-_ADAPTIVE = "Adaptive"
 _GAIN_AXIS = "Gain over plain decoding"
 _MAX_TICKS = 10  # as many as fit on a phone
 _MAX_GAIN_STEPS = 7  # between the ticks of the gain axis
@@ -23,7 +22,6 @@ class Series:
     name: str
     marks: list[tuple[Position, Line, str]] = field(default_factory=list)  # value, interval and tooltip
     lines: list[Line] = field(default_factory=list)
-    level: float | None = None  # of a horizontal line
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,24 +46,15 @@ def plots(advice: Advice) -> dict[str, Plot]:
     for entry in advice.candidates:
         by_load[entry.candidate.name] = {str(load.capacity.streams): load.gain for load in entry.loads}
     by_kind = {name: load.gain_by_kind for name, load in loads.items()}
-    by_k = {}
-    for name, load in loads.items():
-        fixed = {str(k): gain for k, gain in sorted(load.gain_by_k.items())}
-        by_k[name] = {**fixed, _ADAPTIVE: load.gain}
+    by_k = {name: {str(k): gain for k, gain in sorted(load.gain_by_k.items())} for name, load in loads.items()}
 
     streams = [str(plain.streams) for plain in advice.plain]
     kinds = [kind.kind for kind in advice.kinds]
     lengths = [str(k) for k in content.draft_lengths(advice)]
-    gap = [""] * (1 + len(lengths) // _MAX_TICKS)  # makes room for the long label
     return {
         "load": _columns(by_load, streams, "Concurrent requests (streams)", "Gain against load."),
         "kind": _rows(by_kind, kinds),
-        "k": _columns(
-            by_k,
-            [*lengths, *gap, _ADAPTIVE],
-            "Draft tokens per round (K)",
-            "Gain against fixed K. Each thin horizontal line is a candidate's gain with the adaptive length.",
-        ),
+        "k": _columns(by_k, lengths, "Draft tokens per round (K)", "Gain against fixed K."),
     }
 
 
@@ -111,15 +100,12 @@ def _columns(gains: Gains, categories: list[str], x_label: str, description: str
         for category, gain in gains[series.name].items():
             x = centres[category] + shift
             value, low, high = ((x, 100 - scale(each)) for each in astuple(gain))
-            if category == _ADAPTIVE:
-                series.level = value[1]
-            elif series.marks:
+            if series.marks:
                 previous, _, _ = series.marks[-1]
                 series.lines.append((previous, value))
             series.marks.append(_mark(gain, f"{series.name}, {category}", value, (low, high)))
     stride = math.ceil(len(categories) / _MAX_TICKS)
-    shown = {*categories[::stride], _ADAPTIVE} - {""}
-    x_ticks = {category: x for category, x in centres.items() if category in shown}
+    x_ticks = {category: centres[category] for category in categories[::stride]}
     y_ticks = {label: 100 - y for label, y in ticks.items()}
     one = 100 - scale(1)
     baseline = ((0, one), (100, one))

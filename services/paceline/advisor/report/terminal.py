@@ -14,6 +14,7 @@ _HEADER_WIDTH = 16  # that of a gain with its interval
 
 
 def render_text(advice: Advice) -> str:
+    plan = advice.recommendation.training
     blocks = [_facts(content.summary(advice)), content.GAIN_EXPLAINED]
     blocks += [f"{each.title}\n{_wrap(each.caption)}\n\n{_table(each)}" for each in content.tables(advice).values()]
     blocks += [
@@ -23,10 +24,11 @@ def render_text(advice: Advice) -> str:
             "Sources of suggestions", (printable(f"  - {name}: {url}") for name, url in content.sources(advice).items())
         ),
         _list("Notes", map(_bullet, advice.notes)),
+        _commands(_wrap(content.training_idea(plan)), plan.commands) if plan else "",
         _wrap(f"{content.labelled(advice, 'Recommendation')}: {content.headline(advice)}"),
         _wrap(advice.recommendation.reason, "  "),
         _facts(content.recommendation_facts(advice), "  "),
-        _list("Run:", (f"  {printable(command)}" for command in advice.recommendation.commands)),
+        _commands("Run:", advice.recommendation.commands),
     ]
     return "\n\n".join(filter(None, blocks))
 
@@ -43,6 +45,10 @@ def _bullet(text: str) -> str:
 def _list(title: str, lines: Iterable[str]) -> str:
     body = "\n".join(lines)
     return body and f"{title}\n{body}"
+
+
+def _commands(title: str, commands: Iterable[str]) -> str:
+    return _list(title, (f"  {printable(command)}" for command in commands))
 
 
 def _facts(facts: dict[str, str], indent: str = "") -> str:

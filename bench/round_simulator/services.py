@@ -5,7 +5,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paceline.round_simulator.events import Action, Device
+from bench.round_simulator.events import Action, Device
 
 
 class CpuTime(NamedTuple):

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from functools import partial
 
 from paceline.placement.fair_queue import FairQueue
-from paceline.round_simulator.events import EventScheduler
 from paceline.router.rounds.actions import Open, RoundObserver
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
@@ -15,6 +14,8 @@ from paceline.types.errors import PacelineError
 from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 from paceline.types.requests import Event
 from paceline.types.workers import Release
+
+from bench.round_simulator.events import EventScheduler
 
 
 class VirtualRouter(ABC):

@@ -6,12 +6,13 @@ from functools import partial
 
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.engine.interface import StepPlan, StepResult
-from paceline.round_simulator.events import Action, Device, EventScheduler, StepClock
-from paceline.round_simulator.loops import DraftWorkerLoop, VerifierLoop
-from paceline.round_simulator.services import Interpreter, ServiceTimes
-from paceline.round_simulator.workers import SimulatedDraftWorker, SimulatedVerifier
 from paceline.types.draft_tree import Commits, Trees, count_sessions
 from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
+
+from bench.round_simulator.events import Action, Device, EventScheduler, StepClock
+from bench.round_simulator.loops import DraftWorkerLoop, VerifierLoop
+from bench.round_simulator.services import Interpreter, ServiceTimes
+from bench.round_simulator.workers import SimulatedDraftWorker, SimulatedVerifier
 
 ROUTER = "router"
 

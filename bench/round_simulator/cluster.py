@@ -7,13 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from paceline.advisor.step_times import Overheads
 from paceline.config.router import RouterConfig
-from paceline.round_simulator.events import Action, Device, EventScheduler, StepClock
-from paceline.round_simulator.nodes import ROUTER, DraftNode, Host, VerifierNode
-from paceline.round_simulator.router import VirtualRouter
-from paceline.round_simulator.services import FREE_SERVICES, Interpreter, ServiceTimes
-from paceline.round_simulator.step_times import Overheads
-from paceline.round_simulator.workers import SimulatedDraftWorker, SimulatedVerifier
 from paceline.router.rounds.actions import Open
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.sessions.session import SessionSpec
@@ -25,6 +20,12 @@ from paceline.types.errors import PacelineError
 from paceline.types.messages import DraftResult, DraftTask, StepReport, Verdict, VerifyResult, VerifyTask
 from paceline.types.requests import Event
 from paceline.types.workers import ComputeResources, Release, Side
+
+from bench.round_simulator.events import Action, Device, EventScheduler, StepClock
+from bench.round_simulator.nodes import ROUTER, DraftNode, Host, VerifierNode
+from bench.round_simulator.router import VirtualRouter
+from bench.round_simulator.services import FREE_SERVICES, Interpreter, ServiceTimes
+from bench.round_simulator.workers import SimulatedDraftWorker, SimulatedVerifier
 
 VERIFIER, DRAFT = "verifier", "draft"
 _NEVER_S = 1e9

@@ -3,12 +3,33 @@
 Each function returns the machine time that each exchange takes: its prefill, and its share of each of its rounds.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
-from paceline.advisor.simulation.adaptive import Deployment, ScoredDrafter
+from paceline.advisor.recording import Exchange, Recording, RoundCounts
+from paceline.advisor.step_times import Overheads, StepTimes
+from paceline.advisor.workload import traffic_weights
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.round_simulator.recording import Exchange, RoundCounts
-from paceline.round_simulator.step_times import StepTimes
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """A target and its traffic on one machine, which any drafter shares."""
+
+    exchanges: Sequence[Exchange]
+    target_times: StepTimes
+    overheads: Overheads
+
+    def total(self, values: Iterable[float]) -> float:
+        """Estimate a sum over the whole traffic from one value for each exchange."""
+        return sum(weight * value for weight, value in zip(traffic_weights(self.exchanges), values, strict=True))
+
+
+@dataclass(frozen=True, slots=True)
+class ScoredDrafter:
+    recording: Recording
+    times: StepTimes | None = None  # None for n-gram lookups, which take no time to speak of
+    window_tokens: int = 0  # of a draft model
 
 
 class FixedLengthModel:

@@ -1,59 +1,29 @@
-"""Predicts request durations under Paceline's default settings, by serving the recorded answers in virtual time."""
+"""The services' real cores serve a recording in virtual time: the reference for the advisor's closed form."""
 
 import statistics
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 
-from paceline.advisor.workload import traffic_weights
-from paceline.config.draft import DraftConfig
+from paceline.advisor.measurement.scoring import ngram_drafter
+from paceline.advisor.recording import MAX_DRAFT_TOKENS
+from paceline.advisor.round_model import Deployment, ScoredDrafter
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.interface import Drafter
 from paceline.drafters.kv_cache import RESERVE_TOKENS
-from paceline.drafters.lookups.drafter import NgramDrafter
-from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS, ModelDrafter
-from paceline.round_simulator.cluster import VirtualCluster
-from paceline.round_simulator.events import StepClock
-from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange, Recording
-from paceline.round_simulator.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
-from paceline.round_simulator.step_times import Overheads, StepTimes
-from paceline.round_simulator.workers import (
-    CPU_STEP_TOKENS,
-    GPU_STEP_TOKENS,
-    simulated_draft_worker,
-    simulated_verifier,
-)
+from paceline.drafters.model import STEP_TOKENS, ModelDrafter
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Completed, Event
 
+from bench.round_simulator.cluster import VirtualCluster
+from bench.round_simulator.events import StepClock
+from bench.round_simulator.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
+from bench.round_simulator.workers import (
+    CPU_STEP_TOKENS,
+    simulated_draft_worker,
+    simulated_verifier,
+)
+
 PLAIN = SpeculationParams(SpeculationMode.OFF)
 ADAPTIVE = SpeculationParams()
-
-
-@dataclass(frozen=True, slots=True)
-class Deployment:
-    """A target and its traffic on one machine, which any drafter shares."""
-
-    exchanges: Sequence[Exchange]
-    target_times: StepTimes
-    overheads: Overheads
-    on_gpu: bool = False
-
-    def total(self, values: Iterable[float]) -> float:
-        """Estimate a sum over the whole traffic from one value for each exchange."""
-        return sum(weight * value for weight, value in zip(traffic_weights(self.exchanges), values, strict=True))
-
-
-@dataclass(frozen=True, slots=True)
-class ScoredDrafter:
-    recording: Recording
-    times: StepTimes | None = None  # None for n-gram lookups, which take no time to speak of
-    window_tokens: int = 0  # of a draft model
-
-
-def ngram_drafter() -> NgramDrafter:
-    defaults = DraftConfig()
-    return NgramDrafter(defaults.ngram_min, defaults.ngram_max)
 
 
 def simulate(
@@ -77,20 +47,19 @@ class _ClosedLoop:
         self._durations_s: list[list[float]] = [[] for _ in exchanges]
         max_len = max(len(exchange.tokens) for exchange in exchanges) + MAX_DRAFT_TOKENS + 2 * RESERVE_TOKENS
         kv_tokens = 2 * num_streams * max_len  # never the limit; memory is reported separately
-        on_gpu, clock = deployment.on_gpu, StepClock()
+        clock = StepClock()
         target = ReplayTarget(exchanges, deployment.target_times, kv_tokens)
         model: Drafter | None = None
         if drafter is not None and drafter.times is not None:
             if drafter.recording.is_autoregressive:
                 engine = ReplayDraftModel(drafter.recording, drafter.times, kv_tokens, clock)
-                step_tokens = DEVICE_STEP_TOKENS if on_gpu else STEP_TOKENS
-                model = ModelDrafter(engine, step_tokens=step_tokens, window_tokens=drafter.window_tokens)
+                model = ModelDrafter(engine, step_tokens=STEP_TOKENS, window_tokens=drafter.window_tokens)
             else:
                 model = ReplayBlockDrafter(drafter.recording, drafter.times, clock)
         is_fixed = speculation.mode is SpeculationMode.FIXED
         served = (model or ngram_drafter()) if is_fixed else create_auto_drafter(model, ngram_drafter())
         self._cluster = VirtualCluster(
-            simulated_verifier(target, GPU_STEP_TOKENS if on_gpu else CPU_STEP_TOKENS),
+            simulated_verifier(target, CPU_STEP_TOKENS),
             simulated_draft_worker(served),
             clock,
             deployment.overheads,

@@ -1,1 +1,0 @@
-"""Compares the predictions of ``paceline advise`` with served gains."""

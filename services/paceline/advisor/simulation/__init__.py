@@ -1,1 +1,0 @@
-"""Predicts request durations from recorded draft predictions and step times, without running a model."""
