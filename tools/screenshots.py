@@ -1,7 +1,6 @@
 """Takes the manual's screenshot of the web page: ``python -m tools.screenshots http://127.0.0.1:8000``.
 
-Use a freshly started cluster with SmolLM3-3B on an idle machine: the screenshot shows its speed, and a
-repeated question would be drafted from its earlier answer.
+Use a cluster with SmolLM3-3B on an idle machine, because the screenshot shows its speed.
 """
 
 import argparse

@@ -4,7 +4,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from bench.lib.pictures import file_of
 from tests.installed import missing, program
 from tests.waiting import PATIENCE_S
 
@@ -41,11 +40,17 @@ async def blank_page(browser, errors, is_allowed, **device):
         yield page
 
 
-async def paste_image(page, image):
-    script = """bytes => {
-        const clipboardData = new DataTransfer();
-        clipboardData.items.add(new File([new Uint8Array(bytes)], "image.png", { type: "image/png" }));
-        document.dispatchEvent(new ClipboardEvent("paste", { clipboardData }));
-    }"""
-    await page.evaluate(script, list(file_of(image)))
-    await page.get_by_title("Remove this image").wait_for()
+_SEND_FILE = """([kind, bytes, name, type]) => {
+    const data = new DataTransfer();
+    data.items.add(new File([new Uint8Array(bytes)], name, { type }));
+    const Type = kind === "paste" ? ClipboardEvent : DragEvent;
+    document.dispatchEvent(new Type(kind, { clipboardData: data, dataTransfer: data }));
+}"""
+
+
+async def paste_file(page, content, name="image.png", media_type="image/png"):
+    await page.evaluate(_SEND_FILE, ["paste", list(content), name, media_type])
+
+
+async def drop_file(page, content, name, media_type):
+    await page.evaluate(_SEND_FILE, ["drop", list(content), name, media_type])

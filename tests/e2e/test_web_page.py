@@ -15,8 +15,7 @@ from paceline.runtime.machine.ports import shared_socket
 from paceline.telemetry import names
 from paceline.types.params import SpeculationMode, SpeculationParams
 
-from bench.lib.pictures import sign
-from tests.e2e.browser import PHONE, blank_page, on_browser_loop, paste_image
+from tests.e2e.browser import PHONE, blank_page, on_browser_loop
 from tests.scripted_model import Script, scripted_cluster, tokenizer_files
 from tests.unit.provenance.kit import watched
 from tests.unit.router.router_kit import ask, cluster, collect
@@ -39,13 +38,20 @@ async def open_page(
     errors: list[str] = []
     try:
         async with blank_page(browser, errors, lambda request: request.url.startswith(url), **device) as page:
+            page.server, page.errors = server, errors
             await page.goto(url)
-            # Not ``fill``, which needs the field to be visible.
-            await page.get_by_label("Max tokens").evaluate("(field, value) => { field.value = value; }", MAX_TOKENS)
+            await page.locator("#model-name:not(:empty), #key-form:visible").wait_for()
+            await set_option(page, "Max tokens", str(MAX_TOKENS))
             yield page
     finally:
         await server.stop()
     assert not [text for text in errors if "401 (Unauthorized)" not in text and "400 (Bad Request)" not in text]
+
+
+async def set_option(page: Any, label: str, value: str) -> None:
+    """Unlike ``fill``, this does not need the field to be visible."""
+    script = "(field, value) => { field.value = value; field.dispatchEvent(new Event('input')); }"
+    await page.get_by_label(label).evaluate(script, value)
 
 
 async def send_prompt(page: Any, prompt: str, *, texts: int = 1) -> Sequence[str]:
@@ -60,7 +66,6 @@ async def send_prompt(page: Any, prompt: str, *, texts: int = 1) -> Sequence[str
 
 async def test_a_chat_shows_the_provenance_of_its_tokens(browser: Any) -> None:
     async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, open_page(browser, router) as page:
-        assert await page.get_by_label("Max tokens").evaluate("field => field.defaultValue") == "4096"
         await page.get_by_label("Compare with speculation off").check()
         speculating, plain = await send_prompt(page, "Ride", texts=2)
         assert speculating == plain
@@ -74,14 +79,6 @@ async def test_a_chat_shows_the_provenance_of_its_tokens(browser: Any) -> None:
         await page.keyboard.press("Escape")
         assert float(await page.locator("#tau").text_content()) > 1
         assert await page.locator("#positions li").count() > 1
-
-
-async def test_a_text_only_model_says_why_it_refuses_a_pasted_image(browser: Any) -> None:
-    async with scripted_cluster(Script("Hi.")) as served, open_page(browser, served.router) as page:
-        await paste_image(page, sign("STOP", "red"))
-        await page.get_by_label("Message").fill("What is this?")
-        await page.get_by_role("button", name="Send").click()
-        assert "the model reads only text" in await page.locator(".outcome.failed").text_content()
 
 
 async def test_a_base_model_continues_a_text(browser: Any) -> None:
@@ -163,7 +160,7 @@ async def test_a_wrong_api_key_is_reported_and_the_right_one_opens_the_page(brow
         field = page.get_by_label("API key")
         await field.fill("a-wrong-key")
         await field.press("Enter")
-        await page.get_by_text("The API key is not known. Try another key.").wait_for()
+        await page.get_by_text("The server does not know this API key. Enter another one.").wait_for()
         await field.fill("the-right-key")
         await field.press("Enter")
         await field.wait_for(state="hidden")

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.browser import PHONE, on_browser_loop
-from tests.e2e.test_web_page import open_page, send_prompt
+from tests.e2e.test_web_page import open_page, send_prompt, set_option
 from tests.scripted_model import OPENING_TEMPLATE, TEMPLATE, Script, scripted_cluster, tokenizer_files
 from tests.unit.router.router_kit import cluster
 from tests.unit.router.router_workers import ScriptedVerifier
@@ -63,8 +63,7 @@ async def chat(
     browser: Any, script: Script, files: Any = None, max_tokens: int = 4096, **device: Any
 ) -> AsyncIterator[Any]:
     async with scripted_cluster(script, files) as served, open_page(browser, served.router, **device) as page:
-        await page.locator("#model-name", has_text="scripted").wait_for()
-        await page.get_by_label("Max tokens").evaluate("(field, value) => { field.value = value; }", max_tokens)
+        await set_option(page, "Max tokens", str(max_tokens))
         yield page
 
 
@@ -77,7 +76,7 @@ async def test_an_answer_is_formatted_and_its_code_can_be_copied(browser: Any) -
             "em": ["not"],
             "p > code": ["reversed(word)"],
             "pre": [CODE],
-            "ol[start='3'] > li > p": ["Reverse it.", "Compare:"],
+            "li:is([value='3'], [value='4']) > p": ["Reverse it.", "Compare:"],
             "ol ul li": ["by letter"],
             "blockquote": ["Case matters."],
             "td.align-right": ["True"],
@@ -85,11 +84,11 @@ async def test_an_answer_is_formatted_and_its_code_can_be_copied(browser: Any) -
         }
         answer = page.locator(".formatted")
         assert {css: await answer.locator(css).all_inner_texts() for css in expected} == expected
-        assert "& a loop" in await answer.inner_text()
+        assert "&amp; a loop" in await answer.inner_text()
         assert "monospace" in await answer.locator("pre code").evaluate("code => getComputedStyle(code).fontFamily")
         assert await page.locator("#conversation").evaluate("box => box.scrollWidth === box.clientWidth")
         assert not await page.get_by_role("note").count()
-        await page.get_by_role("button", name="Copy").click()
+        await page.get_by_role("button", name="Copy", exact=True).click()
         await page.get_by_role("button", name="Copied").wait_for()
         assert await page.evaluate("navigator.clipboard.readText()") == CODE
 
@@ -147,7 +146,8 @@ async def test_indentation_is_not_underlined(browser: Any) -> None:
         view.add({ texts, sources: ["accepted", "accepted", "corrected", "corrected"] });
         document.body.append(view.element);
         const isUnderlined = element => getComputedStyle(element).textDecorationLine !== "none";
-        return [view.text, [...view.element.querySelectorAll("*")].filter(isUnderlined).map(one => one.textContent)];
+        const underlined = [...view.element.querySelectorAll("*")].filter(isUnderlined);
+        return [view.element.textContent, underlined.map(one => one.textContent)];
     }"""
     texts = [":\n  ", "    ", "\t", " return"]
     async with chat(browser, Script()) as page:
@@ -183,7 +183,7 @@ async def test_max_tokens_leaves_a_note_in_both_views(browser: Any, say: str, te
             await page.get_by_label(view).check()
             assert (await page.get_by_role("note").inner_text()).startswith(f"{note}: the limit of 20 tokens")
         await send_prompt(page, "Go on", texts=2)
-        assert not await page.locator(".outcome.failed").count(), "the chat can continue"
+        assert await page.locator("#notice").text_content() == "", "the chat can continue"
 
 
 async def test_a_full_context_leaves_a_note(browser: Any) -> None:

@@ -49,7 +49,7 @@ class Page:
         self._names = names
         self._files: dict[str, tuple[bytes, dict[str, str]]] = {}  # content and response headers
         folder = files(__package__) / "files"
-        for name in (*(file.name for file in folder.iterdir() if file.is_file()), *_VENDORED):
+        for name in (*sorted(file.name for file in folder.iterdir() if file.is_file()), *_VENDORED):
             content = (folder / name).read_bytes()
             etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
             headers = {**_HEADERS, "content-type": _CONTENT_TYPES[PurePath(name).suffix], "etag": etag}

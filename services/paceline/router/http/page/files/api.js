@@ -1,146 +1,103 @@
 // A client for the HTTP API of the router that served this page.
 
-const STORAGE_KEY = "paceline-api-key"; // in sessionStorage, so it is kept until the tab is closed
-
-/** A failed API request. */
+/** A failed request. Its message is for the user, and has a next step. */
 export class ApiError extends Error {
-  /**
-   * @param {string} message
-   * @param {number} status the HTTP status; 0 if there is none
-   */
-  constructor(message, status = 0) {
-    super(message);
-    this.status = status;
-  }
+  needsKey = false;
 }
 
-/** The API key in use; empty for none. */
-export const apiKey = {
-  get: () => sessionStorage.getItem(STORAGE_KEY) ?? "",
-  /** @param {string} value */
-  set: (value) => sessionStorage.setItem(STORAGE_KEY, value),
-};
-
 /**
- * @typedef {{
- *   id: string,
- *   paceline: {
- *     context_length: number, drafters: string[], verifiers: number, drafts: number, identical_text: boolean,
- *     base_model?: boolean, takes_images?: boolean,
- *   },
- * }} Model
- * @typedef {{
- *   address: string, side: "verifier" | "draft", up: boolean, leaving: boolean, error: string, sessions: number,
- *   breaker: string,
- * }} Worker
- * @typedef {{verifier: string, draft: string, sessions: number}} Lease
- * @typedef {{
- *   version: string, refusal: string, shared: boolean, unavailable: ("redis" | "folder")[],
- *   fired: {rule: string, state: string, scope: Record<string, string>, message: string, dry_run: boolean}[],
- *   canaries: {candidate: string, incumbent: string, state: string, share: number, message: string, dry_run: boolean}[],
- * }} Guardrails
- * @typedef {{
- *   model_id: string, state: "serving" | "canary" | "superseded" | "rolled_back" | "corrupt", tenants: string[],
- *   held_out_tau: number, reason: string, served_tau: number | null, workers: number,
- * }} LearnedVersion
- * @typedef {{message: string, pinned: string, canary: string, versions: LearnedVersion[]}} Learning
- * @typedef {{
- *   under_way: number, waiting: number, workers: Worker[], leases: Lease[], rounds: {committed_tokens: number},
- *   uptime_s: number, guardrails: Guardrails | null, learning?: Learning,
- * }} Stats
- * @typedef {{
- *   models: Model[], jaeger_url?: string, pid?: number, stats?: Partial<Stats>,
- * }} Status only admin keys get pid and stats
- *
- * @typedef {{
- *   index: number, token_ids: number[], texts: string[] | null, sources: Source[], proposer_model_id: string,
- *   verifier_model_id: string, drafter: string, round_id: number, drafted: number, verified: number, accepted: number,
- *   confidence: number[],
- * }} Round
- * @typedef {"accepted" | "corrected" | "bonus" | "target_only"} Source
- * @typedef {{text: string, reasoning: string, round: Round | null}} Chunk
- * @typedef {{
- *   finishReason: string, outputTokens: number, totalTokens: number, traceId: string,
- * }} Ending traceId is empty unless the request is traced
+ * @param {{message?: string, code?: string, param?: string | null}} error as the API reports it
+ * @param {number} [status]
  */
+function toApiError({ message = "it gave no reason", code, param }, status) {
+  const cause = message.replace(`${param}: `, "").replace(/\.$/, "");
+  const messages = {
+    invalid_api_key: "The server does not know this API key. Enter another one.",
+    context_length_exceeded: "This is more than the model can read. Shorten the message, or start a new chat.",
+    insufficient_quota: `The budget is used up: ${cause}.`,
+    rate_limit_exceeded: "The server is busy, or you have reached a rate limit. Try again in a moment.",
+    model_not_found: "This model is no longer served. Choose another under Options.",
+  };
+  let text = Object.entries(messages).find(([known]) => known === code)?.[1];
+  if (status === 413) text = "This chat has become too large to send. Remove a picture, or start a new chat.";
+  else if (/image/i.test(cause)) text ??= `A picture was refused: ${cause}. Remove it, or start a new chat.`;
+  else if (status === 400) text ??= `The request was refused: ${cause}. Check the message and the options.`;
+  return Object.assign(new ApiError(text ?? `The server failed: ${cause}. Try again.`), { needsKey: status === 401 });
+}
 
 /**
- * @param {AbortSignal} [signal]
+ * @param {string} apiKey
  * @returns {Promise<Status>}
  */
-export async function fetchStatus(signal) {
-  return (await fetchApi("internal/status", { signal })).json();
+export async function fetchStatus(apiKey) {
+  const response = await fetchApi("internal/status", apiKey, { signal: AbortSignal.timeout(10_000) });
+  return response.json().catch(connectionLost);
 }
 
 /**
  * Streams a chat or text completion round by round. Throws ApiError if it does not complete.
  * @param {object} request
+ * @param {string} apiKey
  * @param {AbortSignal} signal
- * @param {(ending: Ending) => void} onEnd called if the response completes
  * @returns {AsyncGenerator<Chunk, void>}
  */
-export async function* streamChat(request, signal, onEnd) {
-  const streamOptions = { include_provenance: true, include_usage: true }; // the trace id comes with the usage
+export async function* streamChat(request, apiKey, signal) {
   const isChat = "messages" in request;
-  // The router knows each model's reasoning markers. The provenance has the text of every token, including those.
-  const format = isChat ? { reasoning_format: "separate" } : {};
-  const options = { stream: true, stream_options: streamOptions, ...format };
-  const body = JSON.stringify({ ...request, ...options });
-  const headers = { "content-type": "application/json" };
+  const body = JSON.stringify({
+    ...request,
+    stream: true,
+    stream_options: { include_provenance: true, include_usage: true }, // the trace id comes with the usage
+    reasoning_format: isChat ? "separate" : undefined,
+  });
   const path = isChat ? "v1/chat/completions" : "v1/completions";
-  const response = await fetchApi(path, { method: "POST", body, headers, signal });
+  const response = await fetchApi(path, apiKey, { method: "POST", body, signal });
   let finishReason = "";
   for await (const data of readEvents(response)) {
     if (data === "[DONE]") return;
-    const { error, choices = [], usage, paceline } = JSON.parse(data);
-    if (error) throw new ApiError(error.message);
+    const { error, choices = [], usage, paceline = {} } = JSON.parse(data);
+    if (error) throw toApiError(error);
     for (const { delta, text, provenance, finish_reason } of choices) {
       finishReason ||= finish_reason ?? "";
-      yield {
-        text: delta?.content ?? text ?? "",
-        reasoning: delta?.reasoning_content ?? "",
-        round: provenance ?? null,
-      };
+      const round = provenance && { ...provenance, timeMs: performance.now() };
+      yield { text: delta?.content ?? text, reasoning: delta?.reasoning_content, round };
     }
     if (!usage) continue;
-    const traceId = paceline?.trace_id ?? "";
-    onEnd({ finishReason, outputTokens: usage.completion_tokens, totalTokens: usage.total_tokens, traceId });
+    const { trace_id: traceId = "", warnings = [] } = paceline;
+    const { completion_tokens: outputTokens, total_tokens: totalTokens } = usage;
+    yield { ending: { finishReason, outputTokens, totalTokens, traceId, warnings } };
   }
-  throw new ApiError("The connection closed before the response was complete.");
+  connectionLost();
 }
 
-/**
- * Yields the data of each server-sent event.
- * @param {Response} response
- */
+/** @param {Response} response */
 async function* readEvents(response) {
-  if (!response.body) return;
-  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
   let buffer = "";
-  for (;;) {
-    const { done, value } = await reader.read();
+  while (reader) {
+    const { done, value } = await reader.read().catch(connectionLost);
     if (done) return;
     const events = (buffer + value).split("\n\n");
     buffer = events.pop() ?? "";
-    for (const event of events) yield event.replace(/^data: /, "");
+    for (const event of events) if (event.startsWith("data: ")) yield event.slice("data: ".length);
   }
 }
 
 /**
  * @param {string} path
+ * @param {string} apiKey
  * @param {RequestInit} options
  */
-async function fetchApi(path, options) {
-  const headers = new Headers(options.headers);
-  if (apiKey.get()) headers.set("authorization", `Bearer ${apiKey.get()}`);
-  let response;
-  try {
-    response = await fetch(path, { ...options, headers, cache: "no-store", credentials: "omit" });
-  } catch (error) {
-    if (options.signal?.aborted) throw error;
-    throw new ApiError("Cannot reach the router.");
-  }
+async function fetchApi(path, apiKey, options) {
+  const headers = { "content-type": "application/json", ...(apiKey && { authorization: `Bearer ${apiKey}` }) };
+  const response = await fetch(path, { ...options, headers, cache: "no-store", credentials: "omit" }).catch(
+    connectionLost,
+  );
   if (response.ok) return response;
   const body = await response.json().catch(() => null);
-  throw new ApiError(body?.error?.message ?? `The router returned HTTP status ${response.status}.`, response.status);
+  throw toApiError(body?.error ?? {}, response.status);
+}
+
+/** @returns {never} */
+function connectionLost() {
+  throw new ApiError("The connection to the server was lost. Check that it is running, and try again.");
 }

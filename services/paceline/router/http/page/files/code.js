@@ -1,4 +1,4 @@
-// A block of code with a button that copies it.
+// Blocks of code, and the buttons that copy text.
 
 import { el } from "./dom.js";
 
@@ -10,16 +10,26 @@ const FEEDBACK_MS = 2000;
  */
 export function codeBlock(text, language) {
   const code = el("code", {}, text);
-  const button = el("button", { type: "button", class: "quiet" }, "Copy");
+  const caption = el("figcaption", {}, el("span", {}, language), copyButton("Copy", text, code));
+  return el("figure", {}, caption, el("pre", {}, code));
+}
+
+/**
+ * @param {string} label
+ * @param {string} text
+ * @param {Element} element shows the text
+ */
+export function copyButton(label, text, element) {
+  const button = el("button", { type: "button", class: "quiet" }, label);
   button.addEventListener("click", async () => {
     try {
       await navigator.clipboard.writeText(text);
       button.textContent = "Copied";
     } catch {
-      getSelection()?.selectAllChildren(code); // browsers offer no clipboard to plain HTTP on another machine
+      getSelection()?.selectAllChildren(element); // browsers offer no clipboard to plain HTTP on another machine
       button.textContent = "Selected";
     }
-    setTimeout(() => (button.textContent = "Copy"), FEEDBACK_MS);
+    setTimeout(() => (button.textContent = label), FEEDBACK_MS);
   });
-  return el("figure", {}, el("figcaption", {}, el("span", {}, language), button), el("pre", {}, code));
+  return button;
 }

@@ -14,7 +14,6 @@ export function byId(id, type) {
 }
 
 /**
- * Creates an element.
  * @template {keyof HTMLElementTagNameMap} K
  * @param {K} tag
  * @param {Record<string, string>} attributes

@@ -60,7 +60,7 @@ export class FormattedText {
     this.element.classList.toggle("verbatim", !isMarkdown);
   }
 
-  /** @param {import("./api.js").Chunk} chunk */
+  /** @param {Chunk} chunk */
   add({ text, reasoning }) {
     if (!this.#isMarkdown) {
       if (text) this.element.append(text);
@@ -79,7 +79,6 @@ export class FormattedText {
     this.#answer.append(text);
   }
 
-  /** Renders the text that is still waiting. */
   end() {
     this.#reasoning.flush();
     this.#answer.flush();

@@ -7,7 +7,7 @@ const STORE_FAILURES = {
   folder: "The state folder cannot be written.",
 };
 
-/** @param {import("./api.js").Guardrails | null} guardrails null hides the panel */
+/** @param {Guardrails | null} guardrails null hides the panel */
 export function showGuardrails(guardrails) {
   byId("guardrails", HTMLElement).hidden = !guardrails;
   if (!guardrails) return;

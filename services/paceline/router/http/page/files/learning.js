@@ -4,7 +4,7 @@ import { byId, el, pluralise, setChildren, warning } from "./dom.js";
 
 const NOT_LOADED = "No draft worker has loaded it. Check draft.learn_folder and the draft workers' logs.";
 
-/** @param {import("./api.js").Learning | null} learning null hides the panel */
+/** @param {Learning | null} learning null hides the panel */
 export function showLearning(learning) {
   byId("learning", HTMLElement).hidden = !learning;
   if (!learning) return;
@@ -17,7 +17,7 @@ export function showLearning(learning) {
   setChildren(byId("learning-lines", HTMLElement), [...lines, list]);
 }
 
-/** @param {import("./api.js").LearnedVersion} version */
+/** @param {LearnedVersion} version */
 function renderVersion({ model_id, state, tenants, held_out_tau, served_tau, workers, reason }) {
   const facts = [
     `τ ${held_out_tau.toFixed(2)} held out${served_tau === null ? "" : `, ${served_tau.toFixed(2)} served`}`,

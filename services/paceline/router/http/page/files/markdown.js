@@ -1,26 +1,39 @@
 // Turns Markdown into DOM nodes. The text is untrusted: only the elements and attributes named here are created.
 
 import { codeBlock } from "./code.js";
+import { parse, textOf } from "./dialect.js";
 import { el } from "./dom.js";
-import MarkdownIt from "./vendor/markdown-it.esm.min.mjs";
 
 /** @typedef {import("./vendor/markdown-it.esm.min.mjs").Token} Token */
 
-// Link definitions stay text, because they would change blocks that have already been rendered.
-const parser = new MarkdownIt({ html: false, breaks: true }).disable(["reference"]);
-
 /** @type {(keyof HTMLElementTagNameMap)[]} */
-const PLAIN_TAGS = ["p", "blockquote", "ul", "li", "em", "strong", "s", "table", "thead", "tbody", "tr"];
-const WEB_ADDRESS = /^https?:\/\/[^/@]+(?:[/?#]|$)/i; // without a user name, which can pose as the host
+const PLAIN_TAGS = ["p", "blockquote", "ul", "ol", "li", "em", "strong", "s", "table", "thead", "tbody", "tr"];
 
 /**
  * Returns the top-level blocks, each with the index of its first line.
  * @param {string} source
  */
 export function renderBlocks(source) {
-  const tokens = parser.parse(source, {});
+  const tokens = parse(source);
+  const lines = source.split(/\r\n?|\n/);
   const starts = tokens.filter(({ level, nesting }) => level === 0 && nesting >= 0);
-  return [...render(tokens).children].map((element, index) => ({ element, line: starts[index].map?.[0] ?? 0 }));
+  return [...render(tokens).children].map((element, index) => {
+    const [line, end] = starts[index].map ?? [0, 0];
+    const text = lines.slice(line, end).join("\n");
+    return { element: losesCells(element, text) ? el("p", {}, text) : element, line };
+  });
+}
+
+/**
+ * Markdown drops the cells beyond a table's header, which a formula such as |x| creates.
+ * @param {Element} element
+ * @param {string} source
+ */
+function losesCells(element, source) {
+  const header = element.querySelector("tr");
+  /** @param {string} line */
+  const numCells = (line) => line.replace(/^[\s>]*\||\|\s*$|\\\|/g, "").split("|").length;
+  return header && source.split("\n").some((line) => numCells(line) > header.children.length);
 }
 
 /** @param {Token[]} tokens */
@@ -42,7 +55,7 @@ function render(tokens) {
 function container(token) {
   const { tag } = token;
   if (tag === "a") return link(`${token.attrGet("href")}`);
-  if (tag === "ol") return el("ol", { start: `${token.attrGet("start") ?? 1}` });
+  if (tag === "li" && token.info) return el("li", { value: token.info }); // its own number, which need not be the next
   if (tag === "th" || tag === "td") {
     return el(tag, { class: `${token.attrGet("style") ?? ""}`.replace("text-align:", "align-") });
   }
@@ -60,27 +73,25 @@ function leaf(token) {
       return render(token.children ?? []);
     case "fence":
     case "code_block":
-      return codeBlock(token.content.replace(/\n$/, ""), token.info.trim().split(/\s/)[0]);
+      return codeBlock(textOf(token).replace(/\n$/, ""), token.info.trim().split(/\s/)[0]);
     case "code_inline":
-      return el("code", {}, token.content);
+      return el("code", {}, textOf(token));
     case "softbreak":
     case "hardbreak":
       return el("br");
     case "hr":
       return el("hr");
     case "image": // never loaded, because its address could carry the conversation to another host
-      return link(`${token.attrGet("src")}`, token.content ? `Image: ${token.content}` : "Image");
+      return link(`${token.attrGet("src")}`, token.content ? `Image: ${textOf(token)}` : "Image");
     default:
-      return token.content;
+      return textOf(token);
   }
 }
 
 /**
- * Only absolute web addresses become links. They open a new tab, because leaving the page would lose the conversation.
  * @param {string} href
  * @param {...string} children
  */
 function link(href, ...children) {
-  if (!WEB_ADDRESS.test(href)) return el("span", {}, ...children);
   return el("a", { href, title: href, target: "_blank", rel: "noopener noreferrer" }, ...children);
 }

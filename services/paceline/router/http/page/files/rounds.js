@@ -1,15 +1,15 @@
-// Describes tokens and computes speculation statistics. This module does not use the DOM.
+// Describes tokens and computes speculation statistics.
 
-/**
- * @typedef {import("./api.js").Round} Round
- * @typedef {{round: Round, offset: number}} Token offset is the token's index within the round
- */
+import { pluralise } from "./dom.js";
+
+/** @typedef {{round: Round, offset: number}} Token offset is the token's index within the round */
 
 /** Totals over rounds, as in docs/design/architecture.md. Ratios without a denominator are null. */
-export class SpeculationStats {
+class SpeculationStats {
   rounds = 0;
   tokens = 0;
-  /** @type {Record<import("./api.js").Source, number>} */
+  copied = 0; // from the chat's own text
+  /** @type {Record<Source, number>} */
   sources = { accepted: 0, corrected: 0, bonus: 0, target_only: 0 };
   /** @type {{evaluated: number, accepted: number}[]} draft token counts by position in the round */
   positions = [];
@@ -18,15 +18,13 @@ export class SpeculationStats {
   #first = { timeMs: 0, tokens: 0 };
   #lastTimeMs = 0;
 
-  /**
-   * @param {Round} round
-   * @param {number} nowMs the arrival time in milliseconds
-   */
-  add(round, nowMs) {
+  /** @param {Round} round */
+  add(round) {
     this.rounds += 1;
     this.tokens += round.token_ids.length;
-    if (this.rounds === 1) this.#first = { timeMs: nowMs, tokens: this.tokens };
-    this.#lastTimeMs = nowMs;
+    if (this.rounds === 1) this.#first = { timeMs: round.timeMs, tokens: this.tokens };
+    this.#lastTimeMs = round.timeMs;
+    if (round.drafter === "ngram") this.copied += round.accepted;
     for (const source of round.sources) this.sources[source] += 1;
     if (!round.verified) return;
     this.#verifyRounds += 1;
@@ -48,6 +46,34 @@ export class SpeculationStats {
     const milliseconds = this.#lastTimeMs - this.#first.timeMs;
     return milliseconds > 0 ? (1000 * (this.tokens - this.#first.tokens)) / milliseconds : null;
   }
+
+  get summary() {
+    const speed = this.tokensPerSecond === null ? "" : ` · ${this.tokensPerSecond.toFixed(0)} tokens/s`;
+    return this.rounds ? `${pluralise(this.tokens, "token")} in ${pluralise(this.rounds, "round")}${speed}` : "";
+  }
+}
+
+/** @type {WeakMap<Run, SpeculationStats>} */
+const statsByRun = new WeakMap();
+
+/** @param {Run} run */
+export function statsOf(run) {
+  const stats = statsByRun.get(run) ?? new SpeculationStats();
+  statsByRun.set(run, stats);
+  for (const round of run.rounds.slice(stats.rounds)) stats.add(round);
+  return stats;
+}
+
+/** @param {Turn} turn */
+export function describeComparison({ runs, model }) {
+  const [drafted, plain] = runs.map(statsOf);
+  const [first, second] = runs.map(({ reasoning, answer }) => reasoning + answer);
+  let text = first === second ? "Identical output" : "Different output";
+  if (!model.identical_text) text += " (lossless up to rounding)";
+  if (!drafted.tokensPerSecond || !plain.tokensPerSecond) return `${text}.`;
+  const caveat =
+    2 * drafted.copied > drafted.tokens ? " Most of it repeats text in this chat; new text gains less." : "";
+  return `${text}, ${(drafted.tokensPerSecond / plain.tokensPerSecond).toFixed(2)} times as fast.${caveat}`;
 }
 
 /**

@@ -1,21 +1,31 @@
-// Keeps the end of a growing response in view.
+// Keeps the end of the conversation in view, except while the user has scrolled up.
+
+const NEAR_END_PX = 24;
 
 /**
- * Scrolls to the end now and whenever the last turn grows, except while the user has scrolled up.
- * @param {HTMLElement} conversation
- * @returns {() => void} scrolls a last time, and stops following
+ * @param {HTMLElement} viewport
+ * @param {HTMLElement} content
+ * @returns {() => void} follows the end again
  */
-export function followOutput(conversation) {
-  let height = 0; // of the conversation before it grew, because one update can add more than a screen
-  const follow = () => {
-    const { scrollHeight, scrollTop, clientHeight } = conversation;
-    if (height - scrollTop - clientHeight < clientHeight / 8) conversation.scrollTo({ top: scrollHeight });
-    height = scrollHeight;
+export function followOutput(viewport, content) {
+  let isFollowing = true;
+  let lastTop = 0;
+  // Only a move upwards counts as leaving, because the content may have grown since the page last scrolled it.
+  const noteScroll = () => {
+    const { scrollHeight, scrollTop, clientHeight } = viewport;
+    if (scrollHeight - scrollTop - clientHeight < NEAR_END_PX) isFollowing = true;
+    else if (scrollTop < lastTop) isFollowing = false;
+    lastTop = scrollTop;
   };
-  const observer = new ResizeObserver(follow);
-  observer.observe(conversation.lastElementChild ?? conversation);
+  viewport.addEventListener("scroll", noteScroll, { passive: true });
+  const observer = new ResizeObserver(() => {
+    if (isFollowing && content.hasChildNodes()) viewport.scrollTo({ top: viewport.scrollHeight });
+    noteScroll();
+  });
+  observer.observe(content);
+  observer.observe(viewport);
   return () => {
-    observer.disconnect();
-    follow();
+    isFollowing = true;
+    lastTop = 0;
   };
 }

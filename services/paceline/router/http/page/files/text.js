@@ -8,7 +8,6 @@ const MARGIN_PX = 8; // between the card and the edge of the window
 /** @type {WeakMap<Element, import("./rounds.js").Token>} */
 const tokens = new WeakMap();
 
-/** The tokens of a response, rendered as they stream in. */
 export class TokenText {
   element = el("div", {
     class: "text",
@@ -18,7 +17,7 @@ export class TokenText {
     "aria-describedby": "token-keys",
   });
 
-  /** @param {import("./api.js").Round} round */
+  /** @param {Round} round */
   add(round) {
     const group = el("span", { class: "round" });
     for (const [offset, text] of (round.texts ?? []).entries()) {
@@ -32,10 +31,6 @@ export class TokenText {
       group.append(element, text.slice(start + word.length));
     }
     this.element.append(group);
-  }
-
-  get text() {
-    return this.element.textContent ?? "";
   }
 }
 
