@@ -27,7 +27,7 @@ import transformers
 import yaml
 from paceline.engine.loader import resolver
 from paceline.router.http.body import MAX_BODY_BYTES
-from paceline.types.images import MAX_FILE_BYTES, MAX_WEBP_PIXELS
+from paceline.types.images import MAX_FILE_BYTES, MAX_PIXELS_BY_FORMAT
 from PIL import Image
 
 from bench.lib import stats
@@ -208,8 +208,12 @@ def _largest_files() -> Iterator[tuple[str, bytes]]:
     image = sign("HARBOR", "black", (8000, 8000))
     yield "progressive CMYK JPEG", file_of(image.convert("CMYK"), "JPEG", progressive=True)
     image.putalpha(image.convert("L"))
-    largest_webp = image.crop((0, 0, image.width, MAX_WEBP_PIXELS // image.width))
-    yield "transparent WebP", file_of(largest_webp, "WEBP", lossless=True, quality=0, method=0)
+    largest = {
+        kind: image.crop((0, 0, image.width, limit // image.width)) for kind, limit in MAX_PIXELS_BY_FORMAT.items()
+    }
+    yield "transparent WebP", file_of(largest["WEBP"], "WEBP", lossless=True, quality=0, method=0)
+    yield "transparent TIFF", file_of(largest["TIFF"], "TIFF", compression="tiff_deflate", strip_size=1 << 30)
+    yield "transparent AVIF", file_of(largest["AVIF"], "AVIF", speed=10, subsampling="4:4:4")
     yield "transparent PNG", file_of(image, compress_level=1)
 
 

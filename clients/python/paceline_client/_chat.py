@@ -56,7 +56,7 @@ class Message:
     """For the role tool: the call whose result this is."""
     name: str = field(default="", kw_only=True)
     images: Sequence[bytes] = field(default=(), kw_only=True, repr=False)
-    """The contents of PNG, JPEG, WebP or GIF files, which the model sees before the text."""
+    """The contents of PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF files, which the model sees before the text."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -86,12 +86,13 @@ class Jobs:
 
         If its ``budgeted_pixels`` exceed ``room_pixels``, return only those.
         """
-        from paceline.text.images import decoding  # noqa: PLC0415  # most processes never need Pillow
+        from paceline.text.images import decoding, limits  # noqa: PLC0415  # most processes never need Pillow
 
         with decoding.open_image(self._connection.recv_bytes(), is_base64=is_base64) as image:
             if (num_pixels := decoding.budgeted_pixels(image)) > room_pixels:
                 return num_pixels
-            pixels, file_size = decoding.render(image, max_pixels)
+            with limits.bounded_memory(num_pixels):
+                pixels, file_size = decoding.render(image, max_pixels)
         self.payload = pixels.rgb
         digest = hashlib.sha256(f"{pixels.width} {pixels.height} ".encode() + pixels.rgb)
         return pixels.width, pixels.height, digest.hexdigest(), file_size

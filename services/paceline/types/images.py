@@ -18,7 +18,8 @@ PLACEHOLDER_FILE = "image_placeholder.txt"  # among a tokenizer's files: what it
 DIGEST_BYTES = 32
 MAX_FILE_BYTES = 20 << 20
 MAX_FILE_PIXELS = 64_000_000  # a 50-megapixel photograph fits
-MAX_WEBP_PIXELS = 32_000_000  # its decoder takes twice as much memory as the others
+MAX_PIXELS_BY_FORMAT = {"WEBP": 32_000_000, "TIFF": 32_000_000, "AVIF": 16_000_000}  # their decoders take more memory
+FILE_FORMATS = "PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF"
 MAX_SCALED_PIXELS = 4096 * 4096  # that any verifier takes
 TEXT_ONLY = "the model reads only text"
 

@@ -198,3 +198,10 @@ def test_an_unreachable_server_is_one_line_with_a_hint() -> None:
     assert result.exit_code == 1
     assert result.stderr.endswith("check the address, or start a cluster with `paceline serve`\n")
     assert len(result.stderr.splitlines()) == 1
+
+
+@pytest.mark.parametrize(("size", "problem"), [(0, "is empty"), (25 << 20, "has 25.0 MiB, and the limit is 20 MiB")])
+def test_an_unusable_image_is_named(server: Scripted, tmp_path: Path, size: int, problem: str) -> None:
+    (path := tmp_path / "photo.png").write_bytes(bytes(size))
+    result = invoke(server, "Look", "--image", str(path))
+    assert (result.exit_code, f"--image: {path} {problem}" in result.stderr, server.requests) == (2, True, [])

@@ -1,12 +1,14 @@
 """Tenants take turns at decoding and uploading images, and a stalled verifier holds up only its own uploads."""
 
 import asyncio
+import struct
+import zlib
 
 import pytest
 from paceline.router.images.uploads import AVOID_S, ImageUploads
 from paceline.router.rounds.workers.table import Workers
 from paceline.text.pool import TextPool
-from paceline.types.errors import DeadlineExceeded, Unavailable
+from paceline.types.errors import DeadlineExceeded, InvalidRequest, Unavailable
 from paceline.types.images import ImageSpan, ImageSupport, ImageTokens, PromptImage, SourceImage
 from paceline.types.workers import VerifierInfo
 from PIL import Image
@@ -135,3 +137,19 @@ async def test_a_session_stops_sending_its_images_to_a_silent_verifier(pool):
     cluster.pass_time(HEARTBEAT_TIMEOUT_S, "healthy")
     with pytest.raises(Unavailable, match="stopped responding"):
         await bounded(sending)
+
+
+def tiled_tiff(tile_side):
+    """Return 16 by 16 pixels of 32 bits in one tile."""
+    data = zlib.compress(bytes(4 * tile_side**2), 1)
+    tags = {256: 16, 257: 16, 258: 32, 259: 8, 262: 1, 322: tile_side, 323: tile_side, 324: 8, 325: len(data)}
+    entries = b"".join(struct.pack("<HHII", tag, 4, 1, value) for tag, value in tags.items())
+    return struct.pack("<4sI", b"II*\0", 8 + len(data)) + data + struct.pack("<H", len(tags)) + entries + bytes(4)
+
+
+async def test_a_file_that_holds_far_more_than_it_declares_is_refused(pool):
+    cluster = Cluster(pool, v="m")
+    cluster.links["v"].answer()
+    with pytest.raises(InvalidRequest, match="Could not process image"):
+        await cluster.send("a", tiled_tiff(9600))
+    await cluster.send("a", tiled_tiff(256))

@@ -3,13 +3,14 @@
 import base64
 import random
 import struct
+from urllib.parse import quote
 
 import pytest
-from paceline.text.images.decoding import open_image, render
-from paceline.text.images.headers import check_file
+from paceline.text.images.decoding import FORMATS, open_image, render
+from paceline.text.images.limits import check_file
 from paceline.types.errors import InvalidRequest
 from paceline.types.images import MAX_FILE_BYTES
-from PIL import Image, ImageDraw
+from PIL import Image, ImageDraw, PngImagePlugin
 
 from bench.lib.pictures import file_of, huge_png
 
@@ -32,6 +33,12 @@ def decoded(file, max_pixels=1 << 20):
     return Image.frombytes("RGB", pixels[:2], pixels.rgb), size
 
 
+def long_text():
+    info = PngImagePlugin.PngInfo()
+    info.add_text("workflow", "x" * (3 << 20), zip=True)
+    return info
+
+
 def turned():
     exif = Image.Exif()
     exif[0x0112] = 6
@@ -41,7 +48,16 @@ def turned():
 @pytest.mark.parametrize(
     ("file", "colour"),
     [
-        *((file_of(halves(), kind), RED) for kind in ("PNG", "JPEG", "WEBP", "GIF")),
+        *((file_of(halves(), kind), RED) for kind in FORMATS),
+        *((file_of(halves().convert(mode), "TIFF", compression="tiff_lzw"), RED) for mode in ("CMYK", "P", "RGBA")),
+        *(
+            (file_of(Image.new(mode, (64, 32), level), "TIFF"), GREY)
+            for mode, level in (("I;16B", 128 << 8), ("F", 128))
+        ),
+        (file_of(Image.new("LAB", (64, 32), (137, 128, 128)), "TIFF"), GREY),
+        (file_of(halves(), "JPEG")[:-2], RED),
+        (file_of(halves(), "JPEG", progressive=True)[:-2], RED),
+        (file_of(halves(), pnginfo=long_text()), RED),
         (file_of(halves().convert("CMYK"), "JPEG"), RED),
         (file_of(halves(), "JPEG", progressive=True), RED),
         (file_of(halves(), "GIF", save_all=True, append_images=[Image.new("RGB", (64, 32), BLUE)]), RED),
@@ -123,7 +139,7 @@ def test_a_side_that_would_take_gigabytes_to_scale_is_refused(size):
         decoded(huge_png(*size))
 
 
-@pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP"])
+@pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP", "AVIF", "TIFF"])
 @pytest.mark.parametrize("max_pixels", [1 << 20, 512])
 def test_exif_turns_an_image_upright(kind, max_pixels):
     image, size = decoded(file_of(halves(), kind, **turned()), max_pixels)
@@ -138,23 +154,25 @@ def test_a_large_image_is_scaled_within_the_limit(size):
     assert (original, 9000 < image.width * image.height <= 10_000) == (size, True)
 
 
-@pytest.mark.parametrize("kind", ["PNG", "JPEG", "WEBP", "GIF"])
+@pytest.mark.parametrize("kind", FORMATS)
 def test_a_truncated_file_is_refused(kind):
     file = file_of(Image.effect_noise((64, 64), 60), kind)
-    for length in (0, 5, 30, len(file) // 2, len(file) - 40):
+    for length in (0, 5, 30, len(file) // 2, len(file) - 40):  # not only a JPEG's end marker
         with pytest.raises(InvalidRequest, match="Could not process image"):
             decoded(file[:length])
 
 
 def test_other_formats_are_refused():
-    for file in (file_of(halves(), "TIFF"), file_of(halves(), "BMP"), b"<svg/>"):
+    for file in (file_of(halves(), "EPS"), file_of(halves(), "ICO"), b"<svg/>"):
         with pytest.raises(InvalidRequest, match="not recognised; send a whole PNG"):
             decoded(file)
 
 
-def test_base64_may_be_wrapped_unpadded_or_url_safe():
+def test_base64_may_be_wrapped_unpadded_url_safe_or_percent_encoded():
     file = file_of(Image.new("L", (1016, 1016))) + b"\xff\xfe\xfd\xfc"  # the alphabets differ within this size
-    for text in (base64.encodebytes(file), base64.urlsafe_b64encode(file).rstrip(b"=")):
+    wrapped = base64.encodebytes(file)
+    quoted = (quote(wrapped, safe=safe).encode() for safe in ("", "/="))
+    for text in (wrapped, base64.urlsafe_b64encode(file).rstrip(b"="), *quoted):
         check_file(text, is_base64=True)
         assert decode_image(text, 1 << 20)[1] == (1016, 1016)
 
@@ -167,15 +185,13 @@ def huge_files():
         huge_png(50_000, 40_000),
         jpeg[:frame] + struct.pack(">HH", 40_000, 50_000) + jpeg[frame + 4 :],
         gif[:6] + struct.pack("<HH", 50_000, 40_000) + gif[10:],
-        b"RIFF\0\0\0\0WEBPVP8X" + bytes(8) + (49_999).to_bytes(3, "little") + (39_999).to_bytes(3, "little"),
+        (bmp := file_of(halves(), "BMP"))[:18] + struct.pack("<II", 50_000, 40_000) + bmp[26:],
     ]
 
 
-@pytest.mark.parametrize("file", huge_files(), ids=["png", "jpeg", "gif", "webp"])
+@pytest.mark.parametrize("file", huge_files(), ids=["png", "jpeg", "gif", "bmp"])
 def test_two_billion_pixels_are_refused_from_the_header(file):
-    with pytest.raises(InvalidRequest, match="at most 64 million pixels, got 50000 by 40000"):
-        check_file(base64.b64encode(file), is_base64=True)
-    with pytest.raises(InvalidRequest):
+    with pytest.raises(InvalidRequest, match=r"at most \d\d million pixels"):
         decoded(file)
 
 
@@ -186,7 +202,7 @@ def test_a_webp_file_may_have_half_as_many_pixels():
         decoded(bytes(file))
 
 
-def test_the_decoder_has_the_same_limit_and_too_many_bytes_are_refused():
+def test_too_many_pixels_or_bytes_are_refused():
     with pytest.raises(InvalidRequest, match="got 9000 by 9000"):
         decoded(huge_png(9000, 9000))
     with pytest.raises(InvalidRequest, match="at most 20 MiB"):

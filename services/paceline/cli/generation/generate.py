@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import os
 import sys
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ from paceline.terminal.errors import INTERRUPTED, BadInput, handle_cli_errors, r
 from paceline.terminal.json_output import print_json
 from paceline.types.chat import NO_TEMPLATE
 from paceline.types.errors import Described, InvalidRequest, reason_of
-from paceline.types.images import MAX_FILE_BYTES
+from paceline.types.images import FILE_FORMATS, MAX_FILE_BYTES
 
 MAX_PROMPT_CHARS = 4_000_000
 
@@ -54,7 +55,7 @@ MAX_PROMPT_CHARS = 4_000_000
     type=click.Path(dir_okay=False, path_type=Path),
     multiple=True,
     metavar="FILE",
-    help="Show the model a PNG, JPEG, WebP or GIF image before the prompt. May be repeated.",
+    help=f"Show the model a {FILE_FORMATS} image before the prompt. May be repeated.",
 )
 @click.option("--regex", metavar="PATTERN", help="Constrain the whole output to match this regular expression.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object when generation finishes.")
@@ -130,9 +131,16 @@ def _prompt(prompt: str) -> str:
 def _read_image(path: Path) -> bytes:
     try:
         with path.open("rb") as file:
-            return file.read(MAX_FILE_BYTES + 1)  # the server refuses a longer one
+            content, num_bytes = file.read(MAX_FILE_BYTES + 1), os.fstat(file.fileno()).st_size
     except OSError as error:
         raise InvalidRequest("--image", problem=f"{path} cannot be read: {reason_of(error)}") from error
+    if not content:
+        raise InvalidRequest("--image", problem=f"{path} is empty")
+    if len(content) > MAX_FILE_BYTES:
+        size = f"has {num_bytes / (1 << 20):.1f} MiB" if num_bytes else "is too large"  # a pipe has no size
+        problem = f"{path} {size}, and the limit is {MAX_FILE_BYTES >> 20} MiB"
+        raise InvalidRequest("--image", problem=problem, hint="scale the image down")
+    return content
 
 
 def _schema_text(name: str) -> str:

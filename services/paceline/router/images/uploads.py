@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 
 from paceline.router.rounds.workers.table import KnownVerifier, Workers
 from paceline.runtime.threads.shares import FairSemaphore
-from paceline.text.images.headers import check_file
+from paceline.text.images.limits import check_file
 from paceline.text.pool import PROCESSES_PER_TENANT, TextPool
 from paceline.types.cache_salt import tenant_of
 from paceline.types.capabilities import IMAGES
