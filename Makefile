@@ -50,7 +50,6 @@ REPORT := --report
 
 # What `make bench` installs before a run, and the interpreter and options that the run needs.
 NEEDS_all := bench-extra demo-model
-NEEDS_agent_loop := anthropic-client
 NEEDS_agents := .tools/agents/.installed
 NEEDS_clients := clients-environment
 NEEDS_families := bench-extra
@@ -171,7 +170,7 @@ unit: install ## Run the tests that need neither Ray nor the demo model; some st
 e2e: demo-model ## Run the end-to-end tests, with real clusters, Redis servers and a browser
 	$(BIN)/python -m pytest -m 'e2e or chaos'
 
-real-models: bench-extra anthropic-client .tools/ollama ## Compare Gemma 3 270M, OLMo 2 1B, SmolVLM and Ollama's conversions with llama.cpp and transformers (needs cmake)
+real-models: bench-extra .tools/ollama ## Compare Gemma 3 270M, OLMo 2 1B, SmolVLM and Ollama's conversions with llama.cpp and transformers (needs cmake)
 	$(BIN)/python -m pytest --real-models tests/real_models
 
 sim: install ## Simulate 2,000 clusters with random faults
@@ -286,9 +285,6 @@ bench-extra: install
 # In .venv, because vLLM's environments have too old a setuptools to read that package.
 suffix-decoding: install
 	$(BIN)/python -c 'from bench.lib.suffix_decoding import suffix_cache; suffix_cache(1)'
-
-anthropic-client: install
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt $$(grep ^anthropic tests/acceptance/clients/requirements.txt)
 
 clients-environment: | .tools/node .tools/older-python
 	test -x .venv-clients/bin/python || $(PYTHON) -m venv .venv-clients

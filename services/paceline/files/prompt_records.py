@@ -2,7 +2,7 @@
 
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from paceline.files.exported_answers import Recorded, read_recorded
@@ -51,6 +51,8 @@ class Prompt:
     category: str = ""
     recorded: Recorded | None = None
     """Set if the record was exported from an audit log."""
+    line: int = field(default=0, compare=False)
+    """Where its record begins in the file."""
 
     @property
     def label(self) -> str:
@@ -73,7 +75,7 @@ class RecordParser:
     answer_field: str = ""  # like ``field``
     scored: bool = False  # whether an ambiguous reference is an error
 
-    def parse(self, record: object) -> Prompt | None:
+    def parse(self, record: object, line: int = 0) -> Prompt | None:
         """Return None for a chat in which the user says nothing. Raises RecordError."""
         fields = self._fields(record)
         name = self.field or _prompt_field(fields)
@@ -98,7 +100,7 @@ class RecordParser:
         recorded, answer = read_recorded(fields, references[-1] or "") if references else (None, "")
         if recorded is not None and self.scored:  # other readers keep digests of the references as they are
             references = (*references[:-1], answer or None)
-        return Prompt(tuple(turns), system, references, self.source, category, recorded)
+        return Prompt(tuple(turns), system, references, self.source, category, recorded, line)
 
     def _references(
         self, record: object, fields: Mapping[str, Any], prompt_field: str, replies: list[str | None]

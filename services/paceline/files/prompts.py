@@ -127,8 +127,8 @@ def _read_file(path: Path, file_format: PromptFormat, keep_empty: bool) -> Itera
     parser = RecordParser(path.stem, field, keep_empty, note, answer_field, file_format.scored)
     with open_text(path, "prompts", "a readable file or folder") as file:
         try:
-            for line, record in _records(file, path.suffix.lower(), file_format.name, field):  # noqa: B007
-                if prompt := parser.parse(record):
+            for line, record in _records(file, path.suffix.lower(), file_format.name, field):
+                if prompt := parser.parse(record, line):
                     num_prompts += 1
                     yield prompt
         except RecordError as error:

@@ -211,7 +211,7 @@ def test_minus_one_means_unset() -> None:
 
 def test_echo_only_samples_one_token_without_speculation() -> None:
     parsed = parse_completion(COMPLETION | {"echo": True, "max_tokens": 0, "logprobs": 1})
-    assert (parsed.sampling.max_tokens, parsed.sampling.prompt_logprobs, parsed.echo_only) == (1, 1, True)
+    assert (parsed.sampling.max_tokens, parsed.sampling.prompt_logprobs, parsed.discards_output) == (1, 1, True)
     assert parsed.speculation.mode is SpeculationMode.OFF
 
 

@@ -13,6 +13,7 @@ from google.protobuf import descriptor_pool
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from paceline.config.router import RouterConfig
 from paceline.router.http.page.serving import Page
+from paceline.router.http.unsupported import UNSUPPORTED
 from paceline.router.metrics import RouterMetrics
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
@@ -33,9 +34,10 @@ FREE = {
     *(f"GET {path}" for path in ("/v1/models", "/v1/models/{model:path}", "/tokenizer_info")),
     "GET /internal/neighbours",
     "GET /v1/responses/{id}",
+    "GET /v1/responses/{id}/input_items",
     "DELETE /v1/responses/{id}",
     "POST /ping",
-    "POST /v1/embeddings",  # always refused
+    *(route for group in UNSUPPORTED for route in group.routes),
     "/paceline.v1.GenerationService/ListModels",
     *(f"/grpc.health.v1.Health/{method}" for method in ("Check", "List", "Watch")),
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
@@ -52,6 +54,7 @@ BODIES = GENERATING | {
     "POST /tokenize": {"prompt": "hi" * 3000},
     "POST /detokenize": {"tokens": [97]},
     "POST /v1/messages/count_tokens": CHAT,
+    "POST /v1/responses/input_tokens": {"input": "hi"},
 }
 HEADERS = {"authorization": "Bearer acme"}
 

@@ -7,7 +7,7 @@ import click
 
 from paceline.files import output_kinds
 from paceline.files.outputs import write_output
-from paceline.files.prompts import PromptFormat, load_prompts
+from paceline.files.prompts import Prompt, PromptFormat, load_prompts
 from paceline.router.routes import training
 from paceline.router.routes.loading import load_routes, read_routes_config
 from paceline.router.routes.schema import RouteRule
@@ -15,6 +15,7 @@ from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.runtime.programs.prompt_options import prompt_format_options
 from paceline.terminal.errors import handle_cli_errors
 from paceline.terminal.table import printable, table
+from paceline.types.errors import InvalidRequest
 
 
 @click.group("routes")
@@ -63,7 +64,7 @@ def train(*, prompts: Path, output: Path, prompt_format: PromptFormat) -> None:
     Accuracy is measured on a fifth of the prompts, held out. The saved classifier is then trained on all of them.
     """
     check_outputs(prompts)
-    examples = [training.Example(prompt.turns[-1], prompt.label) for prompt in load_prompts(prompts, prompt_format)]
+    examples = _examples(load_prompts(prompts, prompt_format))
     counts = Counter(example.label for example in examples)
     training.check_classes(counts)
     classes = sorted(counts)
@@ -78,3 +79,16 @@ def train(*, prompts: Path, output: Path, prompt_format: PromptFormat) -> None:
     classifier = training.train(examples, classes)
     write_output("--output", output, output_kinds.CLASSIFIER, classifier.model_dump_json().encode())
     click.echo(printable(f"written: {output}"), err=True)
+
+
+def _examples(prompts: list[Prompt]) -> list[training.Example]:
+    """Labels that differ only in case are one class, under its commonest spelling."""
+    labelled_files = {prompt.source for prompt in prompts if prompt.category}
+    for prompt in prompts:
+        if not prompt.category and prompt.source in labelled_files:
+            problem = f"line {prompt.line} of {prompt.source} has no category, although other lines have one"
+            raise InvalidRequest("PROMPTS", problem=problem, hint="fill it in, or remove the line")
+    spellings: dict[str, str] = {}
+    for label, _ in Counter(prompt.label for prompt in prompts).most_common():
+        spellings.setdefault(label.casefold(), label)
+    return [training.Example(prompt.turns[-1], spellings[prompt.label.casefold()]) for prompt in prompts]

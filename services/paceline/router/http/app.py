@@ -3,8 +3,8 @@
 import os
 import time
 import uuid
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from importlib import metadata
 from typing import Any
@@ -18,18 +18,21 @@ from starlette.types import ASGIApp
 from paceline.config.router import RouterConfig, UnknownFields
 from paceline.router.backend import Backend, listed_models
 from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage
-from paceline.router.http.aliases import MODEL_KEYS, ROUND_COUNTER_KEYS, with_aliases
+from paceline.router.http.aliases import ROUND_COUNTER_KEYS, with_aliases
 from paceline.router.http.body import BodyReader
 from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS, COUNT_TOKENS, Endpoint
 from paceline.router.http.generation import GenerationRoutes
 from paceline.router.http.idempotency import REPLAYED_HEADER
+from paceline.router.http.model_cards import anthropic_page, for_anthropic, model_card
 from paceline.router.http.openapi import DOCS_CSP, docs_html, openapi_document
 from paceline.router.http.page.serving import Page
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.responses.conversations import Conversations
 from paceline.router.http.responses.endpoint import responses_endpoint
+from paceline.router.http.responses.input_items import list_items
 from paceline.router.http.stream import FALLBACK_HEADER, ROUTE_HEADER
 from paceline.router.http.tokenizer import TokenizerEndpoints
+from paceline.router.http.unsupported import UNSUPPORTED, UnsupportedRoutes
 from paceline.router.http.warning_reporter import CountWarning
 from paceline.router.tenants.auth import AllowedHosts, Caller, Keys
 from paceline.router.tenants.meter import Meter
@@ -46,6 +49,7 @@ from paceline.types.requests import Model, Request
 type TokenizerRoute[T] = Callable[[TokenizerEndpoints, T], Awaitable[dict[str, Any]]]
 type ReadBody[T] = Callable[[HttpRequest, Caller], AbstractAsyncContextManager[T]]
 
+_ANTHROPIC_HEADER = "anthropic-version"  # its SDKs send this with every request
 _EXPOSED_HEADERS = (
     REQUEST_ID_HEADER,
     "retry-after",
@@ -119,11 +123,12 @@ def http_app(
         ("POST", "/v1/completions", partial(generate, COMPLETIONS)),
         ("POST", "/v1/chat/completions", partial(generate, CHAT_COMPLETIONS)),
         ("POST", "/v1/responses", partial(generate, responses_endpoint(conversations))),
+        ("POST", "/v1/responses/input_tokens", api.count_input_tokens),
+        ("GET", "/v1/responses/{id}/input_items", api.input_items),
         ("GET", "/v1/responses/{id}", api.stored_response),
         ("DELETE", "/v1/responses/{id}", api.delete_response),
         ("POST", "/v1/messages", partial(generate, ANTHROPIC)),
         ("POST", "/v1/messages/count_tokens", api.count_tokens),
-        ("POST", "/v1/embeddings", api.embeddings),
         ("GET", "/v1/models", api.models),
         ("GET", "/v1/models/{model:path}", api.model),
         ("POST", "/tokenize", api.tokenize),
@@ -140,6 +145,11 @@ def http_app(
         ("GET", "/docs", api.docs),
         ("GET", "/internal/status", api.status),
         *([("GET", "/internal/neighbours", partial(api.neighbours, neighbours))] if neighbours else []),
+        *(
+            (method, path, partial(api.refuse, group))
+            for group in UNSUPPORTED
+            for method, path in map(str.split, group.routes)
+        ),
         *(("GET", path, page.serve) for path in page.paths),
         *(("GET", path, partial(api.metrics, pages, metrics_token)) for path in pages),
     )
@@ -192,6 +202,16 @@ class _Api:
         response = await self._conversations.get(caller, request.path_params["id"])
         return LargeJson(await offload(caller.tenant, partial(dump_pieces, response)), {})
 
+    async def input_items(self, request: HttpRequest) -> ASGIApp:
+        caller, response_id = self._authenticate(request), request.path_params["id"]
+        items = await self._conversations.get_input(caller, response_id)
+        pieces = await offload(caller.tenant, lambda: dump_pieces(list_items(response_id, items, request.query_params)))
+        return LargeJson(pieces, {})
+
+    async def count_input_tokens(self, request: HttpRequest) -> ASGIApp:
+        route = TokenizerEndpoints.count_input_tokens
+        return await self._use_tokenizer(COMPLETIONS, request, self._read_response, route)
+
     async def delete_response(self, request: HttpRequest) -> ASGIApp:
         response_id = request.path_params["id"]
         await self._conversations.delete(self._authenticate(request), response_id)
@@ -242,10 +262,18 @@ class _Api:
             has_media=COUNT_TOKENS.has_media,
         )
 
-    async def embeddings(self, request: HttpRequest) -> ASGIApp:
+    @asynccontextmanager
+    async def _read_response(self, request: HttpRequest, caller: Caller) -> AsyncIterator[ParsedRequest]:
+        max_token_ids = self._backend.longest_context()
+        read_body = partial(self._body_reader.read, request, caller.tenant, max_token_ids, has_media=True)
+        _, parsed = await responses_endpoint(self._conversations).recall_and_parse(
+            read_body, caller, self._unknown_fields
+        )
+        yield parsed
+
+    async def refuse(self, routes: UnsupportedRoutes, request: HttpRequest) -> ASGIApp:
         self._authenticate(request)
-        problem = "/v1/embeddings is not served, because Paceline only generates text"
-        raise InvalidRequest("path", problem=problem, hint="use another server for an embedding model")
+        return routes.api.error_response(routes.error, {})
 
     async def tokenizer_info(self, request: HttpRequest) -> ASGIApp:
         tokenizer = TokenizerEndpoints(self._backend, self._text_pool, self._authenticate(request), {})
@@ -270,15 +298,17 @@ class _Api:
 
     async def models(self, request: HttpRequest) -> ASGIApp:
         caller = self._authenticate(request)
-        models = listed_models(self._backend, caller.tenant, caller.quota)
-        return Json({"object": "list", "data": [self._model_card(model) for model in models]})
+        cards = list(map(self._model_card, listed_models(self._backend, caller.tenant, caller.quota)))
+        page = anthropic_page(cards) if _ANTHROPIC_HEADER in request.headers else {"data": cards}
+        return Json({"object": "list"} | page)
 
     async def model(self, request: HttpRequest) -> ASGIApp:
         model_id = request.path_params["model"]
         caller = self._authenticate(request)
         for model in listed_models(self._backend, caller.tenant, caller.quota):
             if model.model_id == model_id:
-                return Json(self._model_card(model))
+                card = self._model_card(model)
+                return Json(for_anthropic(card) if _ANTHROPIC_HEADER in request.headers else card)
         raise NotFound(f"model {quoted(model_id)} is not served here")
 
     async def healthz(self, request: HttpRequest) -> ASGIApp:
@@ -319,33 +349,5 @@ class _Api:
             raise Unauthenticated("metrics require an API key with `admin: true`")
         return Metrics(pages[request.url.path]())
 
-    def _is_base_model(self, model: Model) -> bool:
-        try:
-            codec, _ = self._backend.codec(next(iter(model.routes_to), model.model_id))
-        except NotFound:  # a route's first model may have no verifier
-            return False
-        return codec is not None and codec.chat_template is None
-
-    def _model_card(self, model: Model) -> dict[str, object]:
-        details = {
-            "fingerprint": model.fingerprint,
-            "numerics_class": model.numerics_class,
-            "context_length": model.context_length,
-            "drafters": list(model.drafters),
-            "verifiers": model.verifiers,
-            "drafts": model.drafts,
-            "engines": list(model.engines),
-            "identical_text": model.identical_text,
-            "unsupported_options": list(model.unsupported_options),
-            **({"takes_images": True} if model.takes_images else {}),
-            **({"base_model": True} if self._is_base_model(model) else {}),
-            **({"routes_to": list(model.routes_to)} if model.routes_to else {}),
-        }
-        return {
-            "id": model.model_id,
-            "object": "model",
-            "created": self._created,
-            "owned_by": "paceline",
-            "max_model_len": model.context_length,  # where vLLM's clients look for it
-            "paceline": with_aliases(details, MODEL_KEYS),
-        }
+    def _model_card(self, model: Model) -> dict[str, Any]:
+        return model_card(self._backend, model, self._created)

@@ -28,7 +28,12 @@ def expand_choices(base: Request, parsed: ParsedRequest) -> list[Request]:
         if parsed.n > 1 and sampling.seed is None:
             sampling = replace(sampling, seed=secrets.randbits(SEED_BITS))
         first = replace(
-            base, prompt_index=index, text=text, tokens=tokens, sampling=sampling, bills_output=not parsed.echo_only
+            base,
+            prompt_index=index,
+            text=text,
+            tokens=tokens,
+            sampling=sampling,
+            bills_output=not parsed.discards_output,
         )
         requests += [first, *(replace(first, choice=i, repeats_prompt=True) for i in range(1, parsed.n))]
     return requests

@@ -35,6 +35,7 @@ class _Choice:
     models: ContributingModels = field(default_factory=ContributingModels)
     text: list[str] = field(default_factory=list)  # of a text completion; one entry per chunk
     num_output_tokens: int = 0
+    cached_tokens: int | None = None  # of the prompt; known from the first output on
     pending_token_ids: list[int] = field(default_factory=list)  # not sent yet
     pending_logprobs: list[TokenLogprobs] = field(default_factory=list)  # not sent yet
     pending_logprob_tokens: list[int] = field(default_factory=list)  # parallel to ``pending_logprobs``
@@ -58,6 +59,8 @@ class _Choice:
         else:
             self.text.append(event.text)
         self.num_output_tokens += len(event.tokens)
+        if self.cached_tokens is None:
+            self.cached_tokens = event.rounds[0].verdict.cached
         self.pending_token_ids += event.tokens
         for committed in event.rounds:
             verdict = committed.verdict
@@ -115,7 +118,7 @@ class CompletionBuilder:
         if isinstance(event, Chunk):
             choice.add_output(event, is_chat=self._is_chat)
             if self._request.echo and len(choice.text) == 1:
-                choice.echo(self._prompt_text(choice), discard_output=self._request.echo_only)
+                choice.echo(self._prompt_text(choice), discard_output=self._request.discards_output)
         else:
             choice.completed = event
 
@@ -237,13 +240,15 @@ class CompletionBuilder:
         chunk = self._envelope(choice.started, [self._entry(choice, content, finish_reason)], streaming=True)
         if self._request.continuous_usage:
             chunk["usage"] = self._usage(len(choice.started.prompt_tokens), choice.num_output_tokens)
+            if choice.cached_tokens is not None:
+                chunk["usage"]["prompt_tokens_details"] = {"cached_tokens": choice.cached_tokens}
         elif self._request.include_usage:
             chunk["usage"] = None
         return chunk
 
     def _finish_reason(self, choice: _Choice) -> str:
         assert choice.completed is not None, f"choice {choice.index} is not complete"
-        reason = FinishReason.LENGTH if self._request.echo_only else choice.completed.finish.reason
+        reason = FinishReason.LENGTH if self._request.discards_output else choice.completed.finish.reason
         called = choice.completed.calls and not choice.completed.call_truncated
         return "tool_calls" if called and reason is FinishReason.STOP else _FINISH_REASONS[reason]
 
@@ -270,7 +275,7 @@ class CompletionBuilder:
             choice.pending_logprobs = []
         entry = {"index": choice.index, **content, "logprobs": logprobs, "finish_reason": finish_reason}
         if self._request.return_token_ids:
-            entry["token_ids"] = [] if self._request.echo_only else choice.pending_token_ids
+            entry["token_ids"] = [] if self._request.discards_output else choice.pending_token_ids
             choice.pending_token_ids = []
         return entry
 
@@ -316,7 +321,7 @@ class CompletionBuilder:
         }
 
     def _usage(self, num_prompt: int, num_generated: int) -> dict[str, Any]:
-        num_output = 0 if self._request.echo_only else num_generated
+        num_output = 0 if self._request.discards_output else num_generated
         return {"prompt_tokens": num_prompt, "completion_tokens": num_output, "total_tokens": num_prompt + num_output}
 
 

@@ -72,7 +72,7 @@ class ParsedRequest:
     return_token_ids: bool = False
     return_prompt_logprobs: bool = False
     echo: bool = False  # prepend the prompt to the output, with its log probabilities if the output has them
-    echo_only: bool = False  # return only the prompt; one token is still sampled, and discarded
+    discards_output: bool = False  # only the prompt is computed; one token is still sampled
     prompts: tuple[Prompt, ...] = ()
     messages: Messages | None = None
     images: tuple[SourceImage, ...] = ()
@@ -345,9 +345,12 @@ def _with_echo(parsed: ParsedRequest) -> ParsedRequest:
         sampling = replace(sampling, prompt_logprobs=sampling.logprobs)
     if sampling.max_tokens != 0:
         return replace(parsed, echo=True, sampling=sampling)
-    sampling = replace(sampling, max_tokens=1, min_tokens=None)
-    speculation = SpeculationParams(SpeculationMode.OFF)
-    return replace(parsed, echo=True, echo_only=True, sampling=sampling, speculation=speculation)
+    return without_output(replace(parsed, echo=True, sampling=sampling))
+
+
+def without_output(parsed: ParsedRequest) -> ParsedRequest:
+    sampling = replace(parsed.sampling, max_tokens=1, min_tokens=None)
+    return replace(parsed, discards_output=True, sampling=sampling, speculation=SpeculationParams(SpeculationMode.OFF))
 
 
 def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> ParsedRequest:

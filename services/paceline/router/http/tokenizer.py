@@ -87,6 +87,9 @@ class TokenizerEndpoints:
         prompt = await self._chat_prompt(parsed, await self._model(parsed.to_request()))
         return {"input_tokens": len(prompt)} | parsed.warnings.as_extension()
 
+    async def count_input_tokens(self, parsed: ParsedRequest) -> dict[str, Any]:
+        return {"object": "response.input_tokens"} | await self.count_tokens(parsed)
+
     async def _chat_prompt(self, parsed: ParsedRequest, model: str) -> Sequence[int]:
         """Return the prompt that a chat request would have."""
         codec, _ = self._codec(model)

@@ -78,6 +78,17 @@ def write_examples(path, easy, hard):
     path.write_text("\n".join(map(json.dumps, records)))
 
 
+async def test_categories_ignore_case_and_must_not_be_blank(tmp_path):
+    async def train(odd_one):
+        rows = (f"question {n},{category}\n" for n, category in enumerate(["easy"] * 12 + [odd_one] * 6 + ["hard"] * 6))
+        (tmp_path / "prompts.csv").write_text("prompt,category\n" + "".join(rows))
+        return await run(f"routes train {tmp_path}/prompts.csv --output {tmp_path}/c.json")
+
+    assert "classes: easy (18), hard (6)" in (await train("Easy")).stdout
+    refused = await train("")
+    assert (refused.exit_code, "line 14 of prompts has no category" in refused.stderr) == (2, True)
+
+
 async def test_a_trained_classifier_routes_requests_and_is_reloaded_when_retrained(tmp_path):
     train = f"routes train {tmp_path}/prompts.jsonl --output {tmp_path}/c.json"
     write_examples(tmp_path / "prompts.jsonl", "greet", "prove")

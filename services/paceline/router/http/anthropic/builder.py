@@ -1,6 +1,7 @@
 """Builds the messages, stream events and errors of Anthropic's Messages API."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from starlette.responses import Response
@@ -14,7 +15,7 @@ from paceline.runtime.http.errors import Json, dump, error_body, error_headers, 
 from paceline.runtime.strict_json import parse_json
 from paceline.types.chat import ParsedCall, ParsedReasoning, ParsedText
 from paceline.types.errors import InvalidRequest
-from paceline.types.messages import FinishReason
+from paceline.types.messages import Finish, FinishReason
 from paceline.types.requests import Chunk, Completed, Started, StreamEvent, ToolCall
 from paceline.types.response_ids import MESSAGE_PREFIX
 
@@ -48,6 +49,10 @@ def anthropic_error_response(error: Exception, headers: Mapping[str, str]) -> Re
     return Json(body, status_code=http_status(error), headers=error_headers(error) | dict(headers))
 
 
+def _without_output(completed: Completed) -> Completed:
+    return replace(completed, finish=Finish(FinishReason.LENGTH), calls=(), completion_tokens=0, reasoning_tokens=0)
+
+
 class MessageBuilder:
     """The ``OutputBuilder`` for ``/v1/messages``.
 
@@ -60,6 +65,7 @@ class MessageBuilder:
     def __init__(self, request: ParsedRequest, body: Mapping[str, Any]) -> None:
         self._id_prefix = MESSAGE_PREFIX + request.id_nonce
         self._warnings = request.warnings
+        self._discards_output = request.discards_output
         self._omits_thinking = (body.get("thinking") or {}).get("display") == "omitted"
         streamed_tools = (body.get("stream") and body.get("tools")) or ()
         self._eager_tools = {str(tool.get("name")) for tool in streamed_tools if tool.get("eager_input_streaming")}
@@ -79,10 +85,10 @@ class MessageBuilder:
             return
         if not self._message:  # clients read the cached tokens from `message_start`, and the first round reports them
             self._start(event.rounds[0].verdict.cached if isinstance(event, Chunk) else event.stats.cached)
-        if isinstance(event, Chunk):
+        if isinstance(event, Completed):
+            self._finish(_without_output(event) if self._discards_output else event)
+        elif not self._discards_output:
             self._add_output(event)
-        else:
-            self._finish(event)
 
     def add_text(self, index: int, output: Chunk) -> bytes | None:
         text, is_reasoning = output.sole_text()

@@ -10,7 +10,7 @@ from paceline.router.chat.messages import refuse_chat_fields
 from paceline.router.http.anthropic.signatures import omitted_thinking
 from paceline.router.http.anthropic.tools import SUPPORTED_TYPES, TOOL_CHANGES, Located, add_tools
 from paceline.router.http.fields import NeutralValues, drop_neutral_fields
-from paceline.router.http.requests import ParsedRequest
+from paceline.router.http.requests import ParsedRequest, without_output
 from paceline.router.http.tool_list import ToolList
 from paceline.router.http.translation import OUTPUT_FIELDS, Translation
 from paceline.router.http.unknown_fields import FieldFilter
@@ -113,6 +113,8 @@ FIELDS = AnthropicBody.model_fields.keys() | NEUTRAL.keys() | CHAT_PASSTHROUGH
 def parse_message_request(body: Mapping[str, Any], field_filter: FieldFilter | None = None) -> ParsedRequest:
     if body.get("max_tokens") is None:
         raise missing("max_tokens")
+    if body["max_tokens"] == 0 and body["max_tokens"] is not False:  # this only fills the prefix cache
+        return without_output(parse_count_request({**body, "max_tokens": 1}, field_filter))
     return parse_count_request(body, field_filter)
 
 

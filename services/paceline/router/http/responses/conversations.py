@@ -122,6 +122,13 @@ class Conversations:
         await self._renew_turns(caller, response.pop("input"))
         return response
 
+    async def get_input(self, caller: Caller, response_id: str) -> Sequence[Item]:
+        """Return the items that the model read, which include those of earlier turns."""
+        if (response := (await self._load(caller, [response_id], _Extent.ITEMS)).get(response_id)) is None:
+            raise NotFound(self._why_missing(caller.tenant, response_id))
+        items: Sequence[Item] = response["input"]
+        return items
+
     async def delete(self, caller: Caller, response_id: str) -> None:
         """The response's items stay in the store for as long as a later turn has them in its input."""
         storage, tenant = self.storage, caller.tenant

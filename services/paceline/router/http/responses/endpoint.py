@@ -18,25 +18,29 @@ from paceline.types.response_ids import RESPONSE_PREFIX
 
 
 @dataclass(frozen=True, kw_only=True)
-class _ResponsesEndpoint(Endpoint):
+class ResponsesEndpoint(Endpoint):
     conversations: Conversations
 
     async def read(
         self, read_body: ReadBody, caller: Caller, unknown_fields: UnknownFields
     ) -> tuple[ParsedRequest, MakeOutput]:
+        recalled, parsed = await self.recall_and_parse(read_body, caller, unknown_fields)
+        if not await self.conversations.admit(caller, recalled):
+            return parsed, partial(self._output, recalled.body)
+        return parsed, partial(self._stored_output, caller, recalled)
+
+    async def recall_and_parse(
+        self, read_body: ReadBody, caller: Caller, unknown_fields: UnknownFields
+    ) -> tuple[Recalled, ParsedRequest]:
         def parse_if_complete(body: Mapping[str, Any]) -> tuple[Mapping[str, Any], ParsedRequest | None]:
             return body, None if has_references(body) else self.parse(body, unknown_fields)
 
         async with read_body(parse_if_complete) as (body, complete):
-            if complete is None:
-                recalled = await self.conversations.recall(caller, body)
-                parse = partial(parse_response, recalled.body, self._field_filter(unknown_fields), recalled.history)
-                parsed = await offload(caller.tenant, parse)
-            else:
-                recalled, parsed = Recalled(body), complete
-        if not await self.conversations.admit(caller, recalled):
-            return parsed, partial(self._output, recalled.body)
-        return parsed, partial(self._stored_output, caller, recalled)
+            if complete is not None:
+                return Recalled(body), complete
+            recalled = await self.conversations.recall(caller, body)
+            parse = partial(parse_response, recalled.body, self._field_filter(unknown_fields), recalled.history)
+            return recalled, await offload(caller.tenant, parse)
 
     def _stored_output(
         self, caller: Caller, recalled: Recalled, chat: CompletionBuilder, parsed: ParsedRequest
@@ -46,8 +50,8 @@ class _ResponsesEndpoint(Endpoint):
         return Output(builder, builder.store)
 
 
-def responses_endpoint(conversations: Conversations) -> Endpoint:
-    return _ResponsesEndpoint(
+def responses_endpoint(conversations: Conversations) -> ResponsesEndpoint:
+    return ResponsesEndpoint(
         "responses",
         RESPONSE_PREFIX,
         parse_response,
