@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from paceline.evaluation.baseline import Report
-from paceline.evaluation.paired import MIN_TURNS, margin
+from paceline.evaluation.paired import MIN_TURNS, margin, outliers
 from paceline.evaluation.report import PLAIN
 from paceline.evaluation.tables import MISSING, format_number, format_table
 
@@ -119,18 +119,26 @@ def _speed_checks(
 ) -> Iterator[Check]:
     is_paired = _is_paired(baseline, current)
     for variant in variants[1:]:
-        if (before := baseline.drafters[variant].all.cost.measured) is not None:
-            noise = None
-            if is_paired:
-                numerators = current.timings(variant), baseline.timings(PLAIN)
-                noise = margin(numerators, (current.timings(PLAIN), baseline.timings(variant)), CONFIDENCE)
-            minimum = None if noise is None else before * (1 - tolerances.speedup) / noise
-            yield Check(SPEEDUP, variant, before, current.drafters[variant].all.cost.measured, minimum)
+        before, now = (report.drafters[variant].all.cost.measured for report in (baseline, current))
+        if before and now and is_paired:
+            yield _speedup_check(baseline, current, variant, tolerances.speedup)
+        elif before is not None:
+            yield Check(SPEEDUP, variant, before, now, None)
     for variant in variants:
         if (rate := baseline.tokens_per_second.get(variant)) is not None:
             noise = margin([current.timings(variant)], [baseline.timings(variant)], CONFIDENCE) if is_paired else None
             minimum = None if tolerances.throughput is None else rate * (1 - tolerances.throughput) / (noise or 1)
             yield Check("tokens_per_second", variant, rate, current.tokens_per_second.get(variant), minimum)
+
+
+def _speedup_check(baseline: Report, current: Report, variant: str, tolerance: float) -> Check:
+    """Outliers are left out of both runs, since one stall could fail the gate or hide any drop in its noise."""
+    series = [report.timings(name) for report in (baseline, current) for name in (PLAIN, variant)]
+    left_out = outliers((series[3], series[0]), (series[2], series[1]))
+    old_plain, old, new_plain, new = (timings.without(left_out) for timings in series)
+    before, now = old.rate / old_plain.rate, new.rate / new_plain.rate
+    noise = margin((new, old_plain), (new_plain, old), CONFIDENCE)
+    return Check(SPEEDUP, variant, before, now, before * (1 - tolerance) / noise if noise else None)
 
 
 def _is_paired(baseline: Report, current: Report) -> bool:

@@ -47,6 +47,15 @@ def test_a_drafter_that_is_a_fifth_slower_fails():
     assert [regressed(run(seed), run(seed + 100, speed=0.8, noise=0.05)) for seed in range(20)] == [["speedup"]] * 20
 
 
+def test_one_stall_neither_fails_the_gate_nor_hides_a_slower_drafter():
+    def stalled(report):
+        report.turns[DEFAULT].seconds[7] *= 20
+        return report
+
+    assert regressed(run(0), stalled(run(1))) == []
+    assert regressed(stalled(run(0, noise=0.05)), run(1, speed=0.8, noise=0.05)) == ["speedup"]
+
+
 def test_a_faster_drafter_with_less_acceptance_passes_unless_acceptance_is_asked_for():
     faster = run(1, speed=1.4, accepted=1)
     assert regressed(run(0), faster) == []
