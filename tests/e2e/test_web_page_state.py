@@ -17,7 +17,7 @@ from tests.e2e.test_web_page import open_page, send_prompt, set_option
 from tests.e2e.test_web_page_answers import chat
 from tests.scripted_model import Script, frontend, scripted_cluster
 from tests.unit.router.router_kit import cluster
-from tests.unit.router.router_workers import DraftScript, ScriptedDraft, ScriptedVerifier
+from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier
 from tests.waiting import PATIENT_ROUTER
 
 pytestmark = [pytest.mark.e2e, on_browser_loop]
@@ -251,20 +251,16 @@ async def test_a_warning_appears_with_its_answer(browser, tmp_path):
 
 
 async def test_a_comparison_drafts_from_no_earlier_answer(browser):
-    drafts = [ScriptedDraft(DraftScript(drafters=("auto", "ngram", "model")))]
-    async with cluster([ScriptedVerifier()], drafts) as router, open_page(browser, router) as page:
+    async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, open_page(browser, router) as page:
         bodies = sent_bodies(page)
         await send_prompt(page, "Ride")
         await page.get_by_label("Compare with speculation off").check()
         await send_prompt(page, "Walk", texts=3)
         await send_prompt(page, "Ride", texts=5)
-        assert [body["speculation"] for body in bodies] == [
-            {"continuations": True},
-            {"continuations": False},
-            {"mode": "off"},
-            {"continuations": False, "drafter": "model"},
-            {"mode": "off"},
-        ]
+        compared = [{"continuations": False}, {"mode": "off"}]
+        assert [body["speculation"] for body in bodies] == [{"continuations": True}, *compared * 2]
+        assert [len(history(body)) for body in bodies] == [1, 3, 3, 1, 1]
+        assert "as when this was first asked" in await page.locator(".outcome").last.inner_text()
 
 
 async def test_a_stopped_comparison_is_not_busy(browser):

@@ -4,8 +4,6 @@ import { ApiError, streamChat } from "./api.js";
 import { describeComparison } from "./rounds.js";
 import { maxTokens, selectedDrafter, selectedModel, state, update, updateSoon } from "./state.js";
 
-const USES_LOOKUPS = ["auto", "ngram", "continuation"];
-
 /**
  * A comparison runs with speculation and then without, because concurrent runs would slow each other down.
  * @param {string} text
@@ -17,7 +15,11 @@ export async function ask(text, images, { paceline: model }) {
   const runs = titles.map((title) => ({ title, answer: "", reasoning: "", rounds: [], isDone: false }));
   /** @type {Turn} */
   const turn = { text, images, model, runs, outcome: "", hasFailed: false };
-  const body = requestBody(turn);
+  // A model copies an earlier answer to the same question, which any drafter predicts perfectly.
+  const isCompared = state.compare && !images.length && !model.base_model;
+  const repeated = isCompared ? state.turns.findIndex((earlier) => earlier.text === text) : -1;
+  if (repeated >= 0) turn.outcome = "For a fair comparison, the chat was sent as when this was first asked.";
+  const body = requestBody(state.turns.slice(0, repeated < 0 ? undefined : repeated), turn);
   const request = new AbortController();
   update({ turns: [...state.turns, turn], request, notice: "", announcement: "Generating a response." });
   let notice = "";
@@ -25,7 +27,7 @@ export async function ask(text, images, { paceline: model }) {
     await stream(runs[0], body, request.signal);
     if (runs[1]) {
       await stream(runs[1], { ...body, speculation: { mode: "off" } }, request.signal);
-      turn.outcome = describeComparison(turn);
+      turn.outcome = `${describeComparison(turn)} ${turn.outcome}`.trim();
     }
   } catch (error) {
     turn.hasFailed = !request.signal.aborted;
@@ -80,26 +82,20 @@ async function stream(run, body, signal) {
   run.isDone = true;
 }
 
-/** @param {Turn} turn the new one */
-function requestBody(turn) {
-  const messages = state.turns.flatMap((one) => [question(one), { role: "assistant", content: one.runs[0].answer }]);
+/**
+ * @param {Turn[]} history
+ * @param {Turn} turn
+ */
+function requestBody(history, turn) {
+  const messages = history.flatMap((one) => [question(one), { role: "assistant", content: one.runs[0].answer }]);
   return {
     model: selectedModel()?.id,
     ...(turn.model.base_model ? { prompt: turn.text } : { messages: [...messages, question(turn)] }),
     max_tokens: maxTokens() ? Number(maxTokens()) : undefined,
     temperature: state.temperature ? Number(state.temperature) : undefined,
     seed: crypto.getRandomValues(new Uint32Array(1))[0], // so that a comparison's two runs give the same text
-    speculation: { drafter: selectedDrafter() || fairDrafter(turn), continuations: !state.compare },
+    speculation: { drafter: selectedDrafter() || undefined, continuations: !state.compare },
   };
-}
-
-/**
- * If a comparison repeats a question of this chat, lookups could copy its answer. A model then drafts alone.
- * @param {Turn} turn
- */
-function fairDrafter({ text, model }) {
-  const isRepeat = state.compare && !model.base_model && state.turns.some((earlier) => earlier.text === text);
-  return isRepeat ? model.drafters.find((name) => !USES_LOOKUPS.includes(name)) : undefined;
 }
 
 /** @param {Turn} turn */
