@@ -15,6 +15,7 @@ _PAGES_WITH_FIGURES = (
     "docs/design/drafters.md",
     "docs/design/failures.md",
     "docs/guides/adapt.md",
+    "docs/guides/advise.md",
     "docs/guides/agents.md",
     "docs/guides/capacity.md",
     "docs/guides/gpu.md",

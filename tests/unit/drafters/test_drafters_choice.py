@@ -147,7 +147,7 @@ def test_similar_answers_that_keep_failing_lose_to_the_model_and_repeats_keep_th
 
     def new_text(question: int) -> list[int]:
         """Familiar phrases, each followed by something new."""
-        parts = ([*rng.choice(phrases), *(rng.randrange(10**4, 10**6) for _ in range(3))] for _ in range(4))
+        parts = ([*phrase, *(rng.randrange(10**4, 10**6) for _ in range(3))] for phrase in rng.sample(phrases, 4))
         return [
             *template,
             question,
@@ -156,11 +156,12 @@ def test_similar_answers_that_keep_failing_lose_to_the_model_and_repeats_keep_th
         ]
 
     texts = [new_text(question) for question in range(100, 130)]
-    answers = [answer(text) for text in texts]
-    assert sum(written.share("continuation") for written in answers[5:]) / 25 < 0.1
-    repeated = answer(texts[3])
+    # Each question is asked twice. The repeats' successes must not hide the failures on new questions.
+    answers = [(answer(text), answer(text)) for text in texts]
+    assert sum(new.share("continuation") for new, _ in answers[5:]) / 25 < 0.05
+    repeated = answers[-1][1]
     assert {proposal.drafter for proposal in repeated.proposals[:-1]} == {"continuation"}  # the last reaches its end
-    assert repeated.tau > 6
+    assert set(repeated.accepted[:-1]) == {6}  # the longest draft allowed
 
 
 def test_a_guess_that_the_model_contradicts_loses_its_confidence() -> None:
