@@ -15,7 +15,7 @@ from bench.lib.machine import ROOT
 from bench.lib.pictures import file_of, sign
 from bench.serving.vision import MODEL, Reference
 from tests.congruence.vision_kit import as_request, for_template, user
-from tests.e2e.browser import blank_page, chromium, paste_image
+from tests.e2e.browser import blank_page, chromium, paste_file
 from tests.waiting import PATIENCE_S
 
 pytestmark = [pytest.mark.real_models, pytest.mark.e2e]
@@ -92,8 +92,10 @@ async def test_a_picture_pasted_into_the_page(cluster):
     url, errors = cluster.addresses["http"], []
     async with chromium() as browser, blank_page(browser, errors, lambda one: one.url.startswith(url)) as page:
         await page.goto(url)
-        await page.get_by_label("Temperature").evaluate("field => { field.value = 0; }")
-        await paste_image(page, STOP)
+        await page.get_by_text("Options").click()
+        await page.get_by_label("Temperature").fill("0")
+        await paste_file(page, file_of(STOP))
+        await page.get_by_title("Remove this image").wait_for()
         await page.get_by_label("Message").fill(WORD)
         await page.get_by_role("button", name="Send").click()
         assert "stop" in (await page.locator("[aria-busy=false] .text").text_content()).lower()

@@ -68,6 +68,7 @@ class SourceTree:
         """Return the router's fixed HTTP routes, as "METHOD path"."""
         tuples = self._find_all(r'\("(GET|POST)", "(/[^"]*)"', "paceline.router")
         tuples += [("GET", path) for path in self._find_all(r'"(/metrics[/\w]*)"', "paceline.router")]
+        tuples += self._find_all(r'"(GET|POST) (/v1/[^" ]*)"', "paceline.router")
         objects = self._find_all(r'Route\("(/[^"]*)".*methods=\["(\w+)"\]', "paceline.router")
         return sorted([f"{method} {path}" for method, path in tuples] + [f"{verb} {path}" for path, verb in objects])
 

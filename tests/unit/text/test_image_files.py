@@ -154,10 +154,10 @@ def test_a_large_image_is_scaled_within_the_limit(size):
     assert (original, 9000 < image.width * image.height <= 10_000) == (size, True)
 
 
-@pytest.mark.parametrize("kind", FORMATS)
-def test_a_truncated_file_is_refused(kind):
-    file = file_of(Image.effect_noise((64, 64), 60), kind)
-    for length in (0, 5, 30, len(file) // 2, len(file) - 40):  # not only a JPEG's end marker
+@pytest.mark.parametrize(("kind", "options"), [*((kind, {}) for kind in FORMATS), ("JPEG", {"progressive": True})])
+def test_a_truncated_file_is_refused(kind, options):
+    file = file_of(Image.frombytes("L", (64, 64), random.Random(0).randbytes(64 * 64)), kind, **options)
+    for length in (0, 5, 30, len(file) // 2, len(file) - 40, len(file) - 24):  # not only a JPEG's end marker
         with pytest.raises(InvalidRequest, match="Could not process image"):
             decoded(file[:length])
 

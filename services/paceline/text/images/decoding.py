@@ -4,6 +4,7 @@ import binascii
 import io
 import math
 import warnings
+import zlib
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 
@@ -93,7 +94,7 @@ def _loaded(image: Image.Image, size: tuple[int, int]) -> Image.Image:
         image.load()
     except OSError:
         image.close()
-        if not content or _thumbnail(content + _JPEG_END) != _thumbnail(content + b"\x55" * 64 + _JPEG_END):
+        if not content or _checksum(content, size) != _checksum(content + b"\x55" * 64, size):
             raise
         # What follows the file changes no pixel, so only its end marker was missing.
         image = _open(content + _JPEG_END)
@@ -102,7 +103,8 @@ def _loaded(image: Image.Image, size: tuple[int, int]) -> Image.Image:
     return image
 
 
-def _thumbnail(jpeg: bytes) -> bytes:
-    with closing(_open(jpeg)) as image:
-        image.draft(None, (1, 1))
-        return image.tobytes()
+def _checksum(unfinished_jpeg: bytes, size: tuple[int, int]) -> int:
+    """Return a checksum of its pixels. A smaller size would not show that fine detail is missing."""
+    with closing(_open(unfinished_jpeg + _JPEG_END)) as image:
+        image.draft(None, size)
+        return zlib.crc32(image.tobytes())

@@ -24,8 +24,8 @@ def key_of(tenant):
 
 
 @asynccontextmanager
-async def verifiers(**small_script):
-    big = ScriptedVerifier(VerifierScript(model_id="big"))
+async def verifiers(big_capabilities=None, **small_script):
+    big = ScriptedVerifier(VerifierScript(model_id="big", capabilities=big_capabilities))
     small = ScriptedVerifier(VerifierScript(model_id="small", **small_script), "t-2")
     await big.start()
     await small.start()

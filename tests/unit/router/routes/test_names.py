@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
+from paceline.types.capabilities import Capabilities
 
 from tests.unit.provenance.kit import run
 from tests.unit.router.router_workers import ScriptedDraft
@@ -26,7 +27,7 @@ async def routed(folder, routes, drafts=(), **fields):
     path = folder / "routes.yaml"
     write_routes(path, None, routes=routes, **fields)
     async with (
-        verifiers(numerics_class="class-s") as workers,
+        verifiers(Capabilities(), capabilities=Capabilities(), numerics_class="class-s") as workers,
         router(folder, workers, None, TENANTS, routes_file=str(path), drafts=drafts) as served,
     ):
         yield served
