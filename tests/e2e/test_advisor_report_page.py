@@ -52,7 +52,7 @@ def saved(advice: Advice, path: Path) -> str:
 
 def expected_marks(advice: Advice) -> list[int]:
     loads = [entry.loads[0] for entry in advice.candidates]
-    by_k = sum(len(load.gain_by_k) + 1 for load in loads)
+    by_k = sum(len(load.gain_by_k) for load in loads)
     return [len(loads) * len(advice.plain), len(loads) * len(advice.kinds), by_k] if loads else []
 
 
