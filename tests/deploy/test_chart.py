@@ -209,6 +209,8 @@ def with_rules(*rules: str) -> str:
         (with_rules("signal: latency, limit: 5, action: off, instead: ngram"), False),
         (with_rules("signal: latency, limit: 5, action: on"), False),
         (with_rules("signal: acceptance, limit: 1"), False),
+        (with_rules("signal: tokens_per_round, limit: 1.2"), True),
+        (with_rules("signal: tokens_per_round, limit: 1"), False),
         (with_rules("signal: latency, limit: 5", "signal: drift, limit: 0.1"), False),
         ("{rules: [{name: r, signal: latency, limit: 5}]}", False),
         ("{version: v, canaries: [{candidate: a, incumbent: b}]}", True),

@@ -9,7 +9,10 @@
 {{- fail (printf "%s: expected `%s` with the action %s, and with no other" $path $field $action) -}}
 {{- end -}}
 {{- end -}}
-{{- if and (not (has .signal (list "latency" "spending"))) (ge (float64 .limit) 1.0) -}}
+{{- if and (eq .signal "tokens_per_round") (le (float64 .limit) 1.0) -}}
+{{- fail (printf "%s.limit: expected more than 1, because a round without drafts yields one token; got %v" $path .limit) -}}
+{{- end -}}
+{{- if and (not (has .signal (list "tokens_per_round" "latency" "spending"))) (ge (float64 .limit) 1.0) -}}
 {{- fail (printf "%s.limit: expected less than 1, because %s is a fraction; got %v" $path .signal .limit) -}}
 {{- end -}}
 {{- if has .name $names }}{{ fail (printf "%s.name: expected a unique name; got %s again" $path .name) }}{{ end -}}
