@@ -16,6 +16,7 @@ from bench.lib.pictures import file_of, sign
 from bench.serving.vision import MODEL, Reference
 from tests.congruence.vision_kit import as_request, for_template, user
 from tests.e2e.browser import blank_page, chromium, paste_file
+from tests.e2e.test_web_page import set_option
 from tests.waiting import PATIENCE_S
 
 pytestmark = [pytest.mark.real_models, pytest.mark.e2e]
@@ -92,8 +93,8 @@ async def test_a_picture_pasted_into_the_page(cluster):
     url, errors = cluster.addresses["http"], []
     async with chromium() as browser, blank_page(browser, errors, lambda one: one.url.startswith(url)) as page:
         await page.goto(url)
-        await page.get_by_text("Options").click()
-        await page.get_by_label("Temperature").fill("0")
+        await page.locator("#attach").wait_for()  # the page knows that the model takes images
+        await set_option(page, "Temperature", "0")
         await paste_file(page, file_of(STOP))
         await page.get_by_title("Remove this image").wait_for()
         await page.get_by_label("Message").fill(WORD)
