@@ -12,7 +12,7 @@ _UNKNOWN_MARGIN = 2.0  # of a gain from too few turns
 
 
 class Contest:
-    """The candidates and plain decoding answer the same prompts. One that has clearly lost stops running."""
+    """Compares drafters' throughput on the same prompts, and eliminates those significantly slower than the best."""
 
     def __init__(self, candidates: Sequence[DrafterOption]) -> None:
         self._candidates = {candidate.name: candidate for candidate in candidates}

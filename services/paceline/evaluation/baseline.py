@@ -106,7 +106,7 @@ def load_baseline(path: Path) -> Report:
 
 
 def check_comparable(baseline: Report, path: Path, evaluation: Evaluation, grader: Grader | None) -> None:
-    """Raise BadInput if an evaluation that has not run yet differs from its baseline in what it measures."""
+    """Before the run, raise BadInput if its settings, prompts or scorer differ from the baseline's."""
     differences = [
         *_setting_differences(baseline, evaluation),
         *_prompt_differences(baseline, evaluation),

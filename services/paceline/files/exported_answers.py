@@ -11,7 +11,7 @@ _END_TOKEN = re.compile(r"\s*(<[|｜][^<>\s]+[|｜]>|</s>|<eos>|<end_of_turn>|<t
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """The last reference of a prompt is an answer that a cluster gave."""
+    """Metadata of a reference answer that was exported from the audit log."""
 
     is_complete: bool  # neither a token limit nor a stop string ended it
     is_raw: bool  # the prompt was sent as text, without a chat template

@@ -11,7 +11,10 @@ WHOLE_SESSIONS = (ANY, AUTO, FALLBACK)  # as a rule's drafter, these stand for a
 
 
 def attribute(rule: Rule, reading: Reading) -> str:
-    """Return a model id, ``ANY`` for all sessions together, or an empty string if the round does not count."""
+    """Return the id of the draft model that this round is counted against.
+
+    It is ``ANY`` if the rule aggregates over all drafters, and empty if the rule ignores the round.
+    """
     if rule.signal in DRAFT_SIGNALS:
         return reading.proposer if _judges_proposer(rule, reading) else ""
     if rule.drafter == ANY:
@@ -34,7 +37,7 @@ def _judges_proposer(rule: Rule, reading: Reading) -> bool:
 
 
 def _available_model(name: str, reading: Reading) -> str:
-    """Return the model id for a drafter's name or id, if it drafts for the reading's session."""
+    """Resolve a drafter name or model id to a model id. Returns "" if this request cannot use that drafter."""
     paired = reading.scope.drafter
     if name in (HEAD, reading.head):
         return reading.head

@@ -28,7 +28,7 @@ class LookupRecords:
 
 
 class SessionRecords:
-    """One session's view of the records. ``text`` grows with the session."""
+    """One session's acceptance estimates for each origin of lookup drafts. ``text`` grows with the session."""
 
     def __init__(self, records: LookupRecords, text: Sequence[int]) -> None:
         self._records = records

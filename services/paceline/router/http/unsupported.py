@@ -1,4 +1,4 @@
-"""The routes of OpenAI's and Anthropic's SDKs that belong to an API that is served, but are not."""
+"""Routes that OpenAI's and Anthropic's SDKs can call and Paceline does not implement, each with its error."""
 
 from typing import NamedTuple
 

@@ -35,7 +35,7 @@ def list_items(response_id: str, stored: Sequence[Item], query: Mapping[str, str
 
 
 def _by_id(response_id: str, items: Sequence[Item]) -> dict[str, Item]:
-    """Clients need not give ids, nor unique ones, but paging depends on them."""
+    """Index the items by id. Pagination needs unique ids, so a missing or duplicate one is replaced by a stable one."""
     prefix = f"in_{hashlib.sha256(response_id.encode()).hexdigest()[:_DIGEST_CHARS]}"
     by_id: dict[str, Item] = {}
     for index, item in enumerate(items):
