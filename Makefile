@@ -37,10 +37,8 @@ TOOLS_ollama := "ollama=0.24=cpu*"
 AGENTS := codex opencode qwen-code aider
 ONLY_AGENTS := $(filter $(AGENTS),$(ONLY))
 ONLY_LIBRARIES := $(filter-out $(AGENTS),$(ONLY))
-# Descriptor images of the releases, made by `buf build --exclude-source-info -o`. 6cae906's worker protocol was
-# replaced, so its image has only generation.proto and its imports (--path), compared at wire level.
-RELEASES := tests/compat/surface
-WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
+# The last release's descriptor image, made by `buf build --exclude-source-info -o`.
+RELEASED_PROTOS := tests/compat/surface/c02a330.binpb
 
 # Only the command line overrides these, because some systems export NAME.
 NAME := all
@@ -111,13 +109,7 @@ check: install ## Check lint, types, import layers, protocol compatibility and g
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	cd proto && ../$(BIN)/buf lint
-	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/c02a330.binpb
-	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/7b9ca38.binpb
-	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/72f6b42.binpb
-	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/cc9e22e.binpb
-	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/58cdeba.binpb
-	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/82cfeeb.binpb
-	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/6cae906.binpb --config $(WIRE_ONLY)
+	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASED_PROTOS)
 	$(BIN)/python -m tools.unasync_client --check
 	$(BIN)/python -m tools.stubs --check
 	$(BIN)/python -m tools.docs.generated --check

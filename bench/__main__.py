@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 
-from bench.catalogue import GROUPS, RUNS, SUCCESSORS, Run
+from bench.catalogue import GROUPS, RUNS, Run
 from bench.lib.missed_goals import missed_goals
 
 USAGE = """\
@@ -58,9 +58,6 @@ def main(arguments: Sequence[str]) -> int:
             print(USAGE, file=sys.stderr)
             return 2
         return run_all({name: run for name, run in RUNS.items() if not run.needs_make}, options)
-    if name in SUCCESSORS:
-        print(f"{name!r} is now `python -m bench {SUCCESSORS[name]}`.", file=sys.stderr)
-        return main([*SUCCESSORS[name].split(), *options])
     if name not in RUNS:
         hint = "".join(f" Did you mean {match!r}?" for match in difflib.get_close_matches(name, RUNS, n=1))
         print(f"Unknown benchmark {name!r}.{hint} `python -m bench` lists them.", file=sys.stderr)

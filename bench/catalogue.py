@@ -115,13 +115,6 @@ GROUPS: dict[str, dict[str, Run]] = {
     },
 }
 RUNS = {name: run for group in GROUPS.values() for name, run in group.items()}
-SUCCESSORS = {  # of the runs that were folded into others
-    "delivery": "pools",
-    "metrics": "audit --only cost",
-    "peers": "native_peers --plain --cases demo",
-    "quick": "pace --cases overhead",
-    "router_cpu": "compare --cases router",
-}
 
 
 def name_of(module: str) -> str:

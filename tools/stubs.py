@@ -14,7 +14,6 @@ SERVER = ROOT / "services/paceline/v1"
 SDK = ROOT / "clients/python/paceline_client/_proto"
 SDK_PACKAGE = "paceline_client._proto"
 PUBLIC_FILES = ("paceline/v1/common.proto", "paceline/v1/generation.proto")
-ALIASES = {"target_pb2.py", "target_pb2_grpc.py"}  # deprecated names, not generated
 
 
 def generate() -> dict[Path, str]:
@@ -55,7 +54,7 @@ def main() -> None:
     parser.add_argument("--check", action="store_true", help="Write nothing; fail if a stub is out of date.")
     check = parser.parse_args().check
     fresh = generate()
-    paths = [path for folder in (SERVER, SDK) for path in folder.glob("*_pb2*") if path.name not in ALIASES]
+    paths = [path for folder in (SERVER, SDK) for path in folder.glob("*_pb2*")]
     stored = {path: path.read_text(encoding="utf-8") for path in paths}
     for path in sorted(fresh.keys() | stored.keys()):
         if fresh.get(path) == stored.get(path):

@@ -8,14 +8,19 @@ Never edit or regenerate an existing recording.
 """
 
 import asyncio
-import importlib
 import json
 import sys
 from contextlib import aclosing
-from pathlib import Path
 from typing import Any
 
 import httpx
+from paceline.router.http.app import http_app
+from paceline.router.tenants.auth import Keys
+from paceline.types.capabilities import Capabilities
+
+from tests.unit.router.router_kit import ScriptedDraft, ScriptedVerifier, ask, cluster
+from tests.unit.router.router_workers import VerifierScript
+from tests.unit.router.scripted_router import FixedTextRouter, ScriptedRouter
 
 KeyTree = dict[str, "KeyTree"]  # the elements of a list are merged under "[]"
 
@@ -74,12 +79,6 @@ CASES: dict[str, tuple[str, dict[str, Any] | None, int]] = {
 }
 
 
-def _load(module: str, module_in_6cae906: str) -> Any:
-    """Import a module that the first release had under another name."""
-    is_first_release = Path("services/paceline/router/http.py").exists()
-    return importlib.import_module(module_in_6cae906 if is_first_release else module)
-
-
 def merge_keys(tree: KeyTree, value: object) -> None:
     if isinstance(value, dict):
         for key, child in value.items():
@@ -106,22 +105,18 @@ def _key_tree(response: httpx.Response) -> KeyTree:
 
 
 async def _send(router: Any, path: str, body: dict[str, Any] | None, *, require_key: bool = False) -> httpx.Response:
-    keys = importlib.import_module("paceline.router.tenants.auth").Keys({} if require_key else None)
-    app = _load("paceline.router.http.app", "paceline.router.http").http_app(router, keys)
+    app = http_app(router, Keys({} if require_key else None))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
         return await client.request("GET" if body is None else "POST", path, json=body)
 
 
 async def record() -> dict[str, KeyTree]:
     """Return the key tree of every case that the source tree supports."""
-    kit = _load("tests.unit.router.scripted_router", "paceline.router.ingress_fake")
     trees = {}
     for name, (path, body, status) in CASES.items():
-        router = kit.ScriptedRouter(fail=RuntimeError("scripted failure") if name.startswith("failed") else None)
-        if name.endswith("tools") and hasattr(kit, "FixedTextRouter"):  # the router parses calls; frontends used to
-            router = kit.FixedTextRouter(output=TOOL_CALL, tools_as="json")
-        elif name.endswith("tools"):
-            router.rounds = (kit.Round(TOOL_CALL),)
+        router = ScriptedRouter(fail=RuntimeError("scripted failure") if name.startswith("failed") else None)
+        if name.endswith("tools"):
+            router = FixedTextRouter(output=TOOL_CALL, tools_as="json")
         response = await _send(router, path, body, require_key=status == 401)
         if response.status_code == status:
             trees[name] = _key_tree(response)
@@ -131,16 +126,15 @@ async def record() -> dict[str, KeyTree]:
 
 async def _record_status() -> KeyTree:
     """Query a real router with scripted workers while a request is running, so that every list has an element."""
-    kit = _load("tests.unit.router.router_kit", "tests.unit.router_kit")
-    verifier = (getattr(kit, "ScriptedVerifier", None) or kit.ScriptedTarget)()
-    async with kit.cluster([verifier], [kit.ScriptedDraft()]) as router:
-        async for _ in router.generate(kit.ask()):
+    verifier = ScriptedVerifier(VerifierScript(capabilities=Capabilities(unsupported_options=frozenset({"option"}))))
+    async with cluster([verifier], [ScriptedDraft()]) as router:
+        async for _ in router.generate(ask()):
             pass
         verifier.script.pause = True
-        async with aclosing(router.generate(kit.ask())) as events:
+        async with aclosing(router.generate(ask())) as events:
             await anext(events)
             async with asyncio.timeout(30):
-                while not router.stats().get("leases", True):  # noqa: ASYNC110 - there is no event to wait for
+                while not router.stats()["leases"]:  # noqa: ASYNC110 - there is no event to wait for
                     await asyncio.sleep(0.01)
             response = await _send(router, "/internal/status", None)
             verifier.script.pause = False

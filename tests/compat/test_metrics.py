@@ -17,12 +17,8 @@ from paceline.verifier.metrics import VerifierMetrics
 from tests.unit.router.test_router_metrics import recorded_metrics
 from tests.unit.verifier.verifier_kit import make_verifier
 
-RELEASED = {
-    name
-    for path in Path(__file__).parent.glob("surface/*.json")
-    for name in json.loads(path.read_text())["telemetry_names"]
-    if name.startswith(("paceline_", "vllm:"))
-}
+SURFACE = json.loads((Path(__file__).parent / "surface/c02a330.json").read_text())
+RELEASED = {name for name in SURFACE["telemetry_names"] if name.startswith(("paceline_", "vllm:"))}
 
 
 def worker_and_autoscaler_text() -> str:

@@ -1,4 +1,4 @@
-"""Routers and workers of recent releases serve with today's, as real processes, and the text does not change."""
+"""Routers and workers of the last release serve with today's, as real processes, and the text does not change."""
 
 import asyncio
 import subprocess
@@ -13,9 +13,9 @@ import pytest
 import yaml
 from paceline.local.child import ProcessSpec
 from paceline.local.supervisor import Supervisor
-from paceline_client import AsyncClient, Generation, InvalidRequestError, Speculation
+from paceline_client import AsyncClient, Generation, Speculation
 
-from bench.lib.checkout import checkout_environment
+from bench.lib.checkout import RELEASE, checkout_environment
 from bench.lib.machine import ROOT
 from bench.lib.small_cluster import small_cluster
 from tests.compat.releases import unpack_release
@@ -29,16 +29,12 @@ NUM_REQUESTS = 8
 MIN_TREE_HITS = 10
 MAX_TOKENS = 200  # more than one grant of credit
 PLAIN, FIXED, AUTO = Speculation(mode="off"), Speculation(mode="fixed", max_draft_tokens=4), Speculation(mode="auto")
-NEW_OPTIONS = ({"cache_salt": "s"}, {"skip_special_tokens": False}, {"include_stop_str_in_output": True})
-REFUSED_OPTIONS = {"58cdeba": NEW_OPTIONS, "cc9e22e": (), "72f6b42": (), "7b9ca38": (), "c02a330": ()}  # by release
-RELEASES_WITH_TREES = ("72f6b42", "7b9ca38", "c02a330")
 
 
-@pytest.fixture(scope="module", params=REFUSED_OPTIONS)
-def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("release") / request.param
-    folder.mkdir()
-    unpack_release(request.param, ("services", "clients/python"), folder)
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("release")
+    unpack_release(RELEASE, ("services", "clients/python"), folder)
     command = [sys.executable, "-c", "import paceline; print(paceline.__file__)"]
     assert Path(subprocess.check_output(command, env=checkout_environment(folder), text=True)).is_relative_to(folder)
     return folder
@@ -117,8 +113,6 @@ async def check_drafting_ahead(running: Fleet, expected: tuple[int, ...]) -> Non
     "released", ["router", "verifier", "draft", "verifier draft", "router verifier", "router draft"]
 )
 async def test_a_mixed_fleet_generates_the_same_text(released: str, release: Path, tmp_path: Path) -> None:
-    if released.startswith("router ") and release.name not in RELEASES_WITH_TREES:
-        pytest.skip("without trees, nothing that one worker sends reaches the other unchanged")
     async with small_cluster(TARGET, DRAFT) as (_, client):
         expected = [(response.text, response.token_ids) for response in await generate_all(client, PLAIN)]
     assert all(text and len(token_ids) == MAX_TOKENS for text, token_ids in expected)
@@ -130,8 +124,7 @@ async def test_a_mixed_fleet_generates_the_same_text(released: str, release: Pat
             assert [(response.text, response.token_ids) for response in responses] == expected, speculation
             if speculation is FIXED:
                 assert all(response.speculation.accepted_tokens for response in responses)
-        if release.name in RELEASES_WITH_TREES:
-            await bounded(check_drafting_ahead(running, expected[0][1]))
-        for options in () if released == "draft" else REFUSED_OPTIONS[release.name]:
-            with pytest.raises(InvalidRequestError, match=r"older release|newer than the server"):
-                await client.generate("a", **options)
+        await bounded(check_drafting_ahead(running, expected[0][1]))
+        # A released router sends these only to a verifier that declares them.
+        options = {"cache_salt": "s", "skip_special_tokens": False, "include_stop_str_in_output": True}
+        assert (await client.generate("a", max_tokens=2, **options)).token_ids

@@ -1,4 +1,4 @@
-"""The SDK of each release, with that release's stubs, generates against today's server."""
+"""The SDK of the last release, with that release's stubs, generates against today's server."""
 
 import asyncio
 import json
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.lib.checkout import RELEASE
 from bench.lib.small_cluster import small_cluster
 from tests.acceptance.sdk.wheels import build_wheel
 from tests.compat.releases import unpack_release
@@ -17,7 +18,6 @@ from tests.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.e2e
 
-SDK_PATHS = ("clients/python/paceline_client", "services/paceline/__init__.py", "services/paceline/v1")
 PROMPT = [1, 2, 3]
 OPTIONS = {"max_tokens": 12, "seed": 7, "ignore_eos": True}
 
@@ -36,19 +36,19 @@ print(json.dumps(dict(
     files=[module.__file__ for name, module in sys.modules.items() if name.startswith("paceline") and module.__file__],
     streamed=streamed,
     generated=asyncio.run(generate()),
-    verifiers=getattr(model, sys.argv[2]),
+    verifiers=model.verifiers,
 )))
 """
 
 
-async def check_sdk(folder, search_path, verifiers_field):
+async def check_sdk(folder):
     async with small_cluster("fake", "fake") as (_, client):
         expected = list((await client.generate(PROMPT, **OPTIONS)).token_ids)
         (address,) = client._config.addresses
         process = await asyncio.to_thread(
             subprocess.run,
-            [sys.executable, "-c", SCRIPT, address, verifiers_field],
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, search_path))},
+            [sys.executable, "-c", SCRIPT, address],
+            env={**os.environ, "PYTHONPATH": str(folder)},
             cwd=folder,
             capture_output=True,
             text=True,
@@ -62,25 +62,9 @@ async def check_sdk(folder, search_path, verifiers_field):
     assert result["verifiers"] == 1
 
 
-@pytest.mark.parametrize(
-    ("commit", "verifiers_field"),
-    [
-        ("6cae906", "targets"),
-        ("82cfeeb", "verifiers"),
-        ("58cdeba", "verifiers"),
-        ("cc9e22e", "verifiers"),
-        ("72f6b42", "verifiers"),
-    ],
-)
-async def test_released_sdk_generates_the_same_tokens(commit, verifiers_field, tmp_path):
-    unpack_release(commit, SDK_PATHS, tmp_path)
-    await check_sdk(tmp_path, [tmp_path / "services", tmp_path / "clients/python"], verifiers_field)
-
-
-@pytest.mark.parametrize("commit", ["7b9ca38", "c02a330"])
-async def test_released_sdk_wheel_generates_the_same_tokens_without_the_servers_package(commit, tmp_path):
-    unpack_release(commit, ["clients/python"], tmp_path)
+async def test_released_sdk_wheel_generates_the_same_tokens_without_the_servers_package(tmp_path):
+    unpack_release(RELEASE, ["clients/python"], tmp_path)
     site = tmp_path / "site"
     with zipfile.ZipFile(build_wheel(tmp_path / "clients/python", tmp_path / "dist")) as wheel:
         wheel.extractall(site)
-    await check_sdk(site, [site], "verifiers")
+    await check_sdk(site)

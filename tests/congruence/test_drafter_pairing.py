@@ -102,12 +102,12 @@ def test_either_vocabulary_may_be_padded(extra: int, fits: bool) -> None:
 VERIFIER = VerifierInfo("i", "m", "f", "c", 10, 64, "file", sampler_version="1", vocabulary=digest(10))
 
 
-def test_older_workers_pair_by_file_hash() -> None:
+def test_workers_without_a_vocabulary_digest_pair_by_file_hash() -> None:
     assert DrafterInfo("model", "file").fits(VERIFIER)
     assert DrafterInfo("model", "file", vocabulary=digest(10)).fits(replace(VERIFIER, vocabulary=None))
-    older = DraftInfo("i", (DrafterInfo("ngram"), DrafterInfo("auto", "other"), DrafterInfo("model", "other")), "auto")
-    assert older.drafter_for("", VERIFIER) == DrafterInfo("ngram")
-    assert "too old to compare tokens" in older.unused("", VERIFIER)[0].reason
+    worker = DraftInfo("i", (DrafterInfo("ngram"), DrafterInfo("auto", "other"), DrafterInfo("model", "other")), "auto")
+    assert worker.drafter_for("", VERIFIER) == DrafterInfo("ngram")
+    assert "tokenizer.json differs" in worker.unused("", VERIFIER)[0].reason
 
 
 @pytest.mark.parametrize(

@@ -155,7 +155,6 @@ def verdicts(draw: st.DrawFn) -> Verdict:
         tree_id=(tree_id := draw(u64)),
         proposer=Proposer(draw(names), draw(names)) if tree_id else NO_PROPOSER,
         confidences=draw(st.binary(max_size=4)),
-        tree_proposer=draw(u32),
     )
 
 
@@ -196,7 +195,6 @@ verify_tasks |= st.builds(
     credit=st.integers(2, 999),
     is_update=st.booleans(),
     round_spans=st.booleans(),
-    takes_columns=st.booleans(),
 )
 resources = st.builds(ComputeResources, st.text(min_size=1), st.frozensets(u32), u32, st.frozensets(names))
 
@@ -291,12 +289,6 @@ def test_unset_sampling_fields_keep_their_defaults() -> None:
 
 
 FENCE = common.Fence(session_id="s", prefix_digest=b"12345678")
-
-
-def test_leaves_from_an_older_router_are_ignored():
-    chain = {"fence": FENCE, "draft_tokens": [1], "confidence": [0.5]}
-    with_leaf = verifier.VerifyTask(**chain, leaves=[common.DraftLeaf(token=2, confidence=0.3)])
-    assert wire.from_verify_task(with_leaf) == wire.from_verify_task(verifier.VerifyTask(**chain))
 
 
 def verdict(**fields: Any) -> verifier.VerifyResult:

@@ -1,4 +1,4 @@
-"""Whole steps round-trip as columns, and through the adapter for older releases."""
+"""Whole steps round-trip as columns."""
 
 from dataclasses import replace
 
@@ -148,61 +148,15 @@ def test_commits_share_a_batch_with_tasks(rows, task):
     assert list(map(wire.from_draft_task, batch.tasks)) == [task]
 
 
-@given(updates())
-def test_an_older_peer_exchanges_a_record_for_each_tree(updates):
-    message = draft_pb2.DraftBatchResult()
-    wire.write_trees(Trees.of(updates), message, as_columns=False)
-    assert (len(message.trees), len(message.tree_columns)) == (len(updates), 0)
-    assert wire.read_trees(sent(message), pytest.fail) == [Trees.of(updates)]
-
-
-@pytest.mark.parametrize("as_columns", [True, False])
 @pytest.mark.parametrize("num_bytes", [7, 8, 16])
-def test_malformed_trees_are_left_out_with_a_warning(num_bytes, as_columns):
+def test_malformed_trees_are_left_out_with_a_warning(num_bytes):
     good = trees_of(MODEL)._replace(session_ids=["other"])
     message = draft_pb2.DraftBatchResult()
     for trees in (trees_of(LOOKUP, MODEL._replace(tokens=bytes(num_bytes))), good):
-        wire.write_trees(trees, message, as_columns=as_columns)
+        wire.to_trees(trees, message.tree_columns.add())
     warnings = []
     assert wire.read_trees(message, lambda *text: warnings.append(text)) == [good]
     assert len(warnings) == 1
-
-
-def test_an_older_verifiers_drafts_are_attributed_to_their_proposer():
-    older = wire.OlderVerifier()
-    first, second = older.encode("r", [trees_of(MODEL, LOOKUP, tree_id=7), trees_of(LOOKUP, tree_id=8)]).trees
-    records = [
-        VerifyResult(FENCE, replace(VERDICT, tree_id=tree.id, tree_proposer=index))
-        for tree in (first, second)
-        for index in (0, 1)
-    ]
-    results = older.results(verifier_pb2.VerifyBatchResult(), records, pytest.fail)
-    origins = [(result.outcome.tree_id, result.outcome.proposer.model_id) for result in results]
-    assert first.id < second.id
-    assert origins == [(7, "small"), (7, "copies"), (8, "copies"), (0, "")]
-
-
-def test_an_older_verifiers_plain_results_and_later_steps_are_read():
-    def step(token):
-        plain = verifier_pb2.PlainResults(
-            incarnation="i",
-            session_ids=["s"],
-            lease_epochs=[1],
-            round_ids=[2],
-            base_lens=[3],
-            prefix_digests=[bytes(8)],
-            tokens=[token],
-            texts=["a"],
-        )
-        return verifier_pb2.VerifyBatchResult(plain=plain)
-
-    message = step(5)
-    message.later_steps.append(step(6))
-    older = wire.OlderVerifier()
-    assert [older.results(part, [], pytest.fail) for part in (message, *message.later_steps)] == [
-        [VerifyResult(FENCE, Verdict((token,), (TokenSource.TARGET_ONLY,), 0, 0, "a"), continues=True)]
-        for token in (5, 6)
-    ]
 
 
 @st.composite
@@ -233,20 +187,18 @@ def test_draft_tasks_round_trip_in_order(tasks):
 @given(batches(draft_results, ["outcome"]))
 def test_draft_results_round_trip_in_order(results):
     batch = draft_pb2.DraftBatchResult()
-    wire.write_draft_results(results, batch, as_columns=True)
+    wire.write_draft_results(results, batch)
     assert [result for run in sent(batch).results for result in wire.read_draft_results(run)] == results
 
 
-@pytest.mark.parametrize(("as_columns", "num_records"), [(True, 1), (False, 3)])
-def test_rounds_with_the_same_settings_share_a_record_unless_the_peer_is_older(as_columns, num_records):
+def test_rounds_with_the_same_settings_share_a_record():
     rounds = [(replace(FENCE, session_id=str(token)), Proposal((token,))) for token in range(3)]
-    encode = wire.to_verify_batch if as_columns else wire.OlderVerifier().encode
     requests = [DraftTask(fence, proposal.tokens, 2, 4) for fence, proposal in rounds]
     replies = draft_pb2.DraftBatchResult()
-    wire.write_draft_results([DraftResult(*one) for one in rounds], replies, as_columns=as_columns)
-    assert len(wire.to_draft_batch("r", requests, as_columns=as_columns).tasks) == num_records
-    assert len(replies.results) == num_records
-    assert len(encode("r", [VerifyTask(*one) for one in rounds]).tasks) == num_records
+    wire.write_draft_results([DraftResult(*one) for one in rounds], replies)
+    assert len(wire.to_draft_batch("r", requests).tasks) == 1
+    assert len(replies.results) == 1
+    assert len(wire.to_verify_batch("r", [VerifyTask(*one) for one in rounds]).tasks) == 1
 
 
 @pytest.mark.parametrize(

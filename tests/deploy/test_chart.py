@@ -105,7 +105,7 @@ def test_every_command_line_and_configuration_parses(example: str) -> None:
             match container.get("command"):
                 case ["paceline", *arguments]:
                     assert_command_parses(arguments)
-                case ["python", "-m", "paceline.registry.rollout", *arguments]:
+                case ["python", "-m", "paceline.discovery.rollout", *arguments]:
                     rollout.cli.make_context("rollout", arguments)
                 case ["python", "-m", "paceline.local.pods", *arguments]:
                     plan_file = Path(plan_command.make_context("plan", arguments).params["plan_file"])

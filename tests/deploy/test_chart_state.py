@@ -134,7 +134,7 @@ def test_the_cache_is_larger_for_gpus(values, capacity, limit):
         (EXTERNAL | {"state.urlSecret": "cache"}, "state.urlSecret: expected a server apart"),
         ({"router.config.shared_rate_limits": True}, "shared_rate_limits: this setting was removed"),
         ({"router.config.response_store.shared": False}, "--set router.config.response_store.shared=null"),
-        ({"image.tag": "0.6.0", "router.scaling.replicas": 2}, "image.tag: expected 0.7.0 or later"),
+        ({"image.tag": "0.6.0"}, "image.tag: expected 0.7.0 or later"),
         ({"state.memoryMib": 4096}, "state.gib: expected at least 16"),
         ({"registry": "redis", "redis.mode": "none"}, "redis.mode: expected bundled or external"),
     ],
@@ -157,12 +157,6 @@ def test_an_operator_can_name_both_servers():
     secrets = {one["name"]: one["valueFrom"]["secretKeyRef"]["name"] for one in variables if "REDIS" in one["name"]}
     assert secrets == {"STATE_REDIS_URL": "state", "REDIS_URL": "cache"}
     assert named(objects, "StatefulSet") == {}
-
-
-def test_an_older_router_is_not_given_a_setting_that_it_would_refuse():
-    objects = rendered({"image": {"tag": "0.6.0"}})
-    assert "state_redis" not in named(objects, "ConfigMap")["router"]["data"]["config.yaml"]
-    assert pod_of(objects, "Deployment", "router")["containers"][0]["readinessProbe"]["grpc"] == {"port": 9002}
 
 
 @pytest.mark.parametrize("settings", [{}, {"pool.device": "nvidia.com/gpu", "router.tolerations": [{"key": "a"}]}])

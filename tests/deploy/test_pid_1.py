@@ -44,7 +44,7 @@ def test_a_service_that_does_not_serve_yet(service: str, tmp_path: Path) -> None
         assert terminate(container) == 128 + signal.SIGTERM
 
 
-@pytest.mark.parametrize("command", ["paceline.cli.main models fetch demo", "paceline.registry.rollout --selector=a"])
+@pytest.mark.parametrize("command", ["paceline.cli.main models fetch demo", "paceline.discovery.rollout --selector=a"])
 def test_an_init_container_that_waits_for_a_server(command: str, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(PATIENCE_S)

@@ -68,7 +68,6 @@ def test_the_released_engine_stays_where_a_running_one_cannot_be_seen(option):
         ({"pool": {"draftModel": ""}}, ""),
         ({"pool": {"digest": DIGEST}}, ""),
         ({"pool": {"digest": DIGEST, "draftModel": "auto"}}, "draft-main verifier-main"),
-        ({"image": {"tag": "0.4.0"}}, ""),
         ({"drafts": {"main": None}}, ""),
         ({"verifiers": {"main": {"models": {"tokenSecret": "token"}}}}, ""),
         ({"verifiers": {"main": {"model": "/models/a", "models": {"claim": "m"}}}}, ""),
@@ -178,7 +177,6 @@ def test_routers_can_ask_the_autoscaler_for_its_last_decision():
     assert {"from": [routers], "ports": [{"port": 9001}]} in rules
 
 
-@pytest.mark.parametrize("values", [{"image": {"tag": "0.5.0"}}, {"router": {"digest": f"sha256:{'0' * 64}"}}])
-def test_a_router_that_may_be_older_is_not_given_the_autoscalers_address(values):
-    objects = rendered({"pool": {"scaling": {"owner": "autoscaler"}}} | values)
-    assert "autoscaler_url" not in config_of(objects, "router")
+def test_a_router_that_is_pinned_by_digest_is_given_the_autoscalers_address():
+    objects = rendered({"pool": {"scaling": {"owner": "autoscaler"}}, "router": {"digest": f"sha256:{'0' * 64}"}})
+    assert "autoscaler_url" in config_of(objects, "router")

@@ -1,7 +1,5 @@
 """A limit in `pool` holds beside the values of ``paceline plan``."""
 
-import shutil
-
 import pytest
 import yaml
 from paceline.local.pods.sizing import GIB, PodSize, Sizing
@@ -13,8 +11,6 @@ from tests.deploy.test_chart import with_value
 
 VERIFIER = PodSize(cpus=4, memory_bytes=15 * GIB, disk_bytes=6 * GIB, sessions=20, gpus=1)
 PLANNED = yaml.safe_load(write_values("HuggingFaceTB/SmolLM3-3B", Sizing(VERIFIER), requests=400, claim=""))
-PLANNED_BY_0_5 = with_value(PLANNED, "verifiers.main.scaling", {"replicas": 20, "max": 40, "sessions": 20})
-either_plan = pytest.mark.parametrize("values", [PLANNED, PLANNED_BY_0_5], ids=["plan", "0.5"])
 
 
 def install(values, chart=CHART, **scaling):
@@ -26,10 +22,9 @@ def max_verifiers(objects):
     return config_of(objects, "autoscaler")["goals"]["verifiers"]["max"]
 
 
-@either_plan
 @pytest.mark.parametrize(("scaling", "limit"), [({}, 40), ({"max": 2}, 2), ({"max": 8}, 8), ({"max": 50}, 50)])
-def test_the_planned_limit_applies_unless_pool_has_one(values, scaling, limit):
-    objects, unused = install(values, owner="autoscaler", **scaling)
+def test_the_planned_limit_applies_unless_pool_has_one(scaling, limit):
+    objects, unused = install(PLANNED, owner="autoscaler", **scaling)
     assert max_verifiers(objects) == limit
     assert not [name for name in unused if "max" in name]
 
@@ -41,29 +36,17 @@ def test_an_hpa_takes_its_limit_and_target_from_pool_or_else_from_the_plan():
         assert (spec["maxReplicas"], spec["metrics"][0]["pods"]["target"]["averageValue"]) == expected
 
 
-@either_plan
-def test_a_limit_written_for_one_pool_still_wins_and_is_named(values):
-    objects, unused = install(with_value(values, "verifiers.main.scaling.max", 30), owner="autoscaler", max=2)
+def test_a_limit_written_for_one_pool_still_wins_and_is_named():
+    objects, unused = install(with_value(PLANNED, "verifiers.main.scaling.max", 30), owner="autoscaler", max=2)
     assert max_verifiers(objects) == 30
     assert unused["pool.scaling.max in verifiers.main"] == "verifiers.main.scaling.max overrides it"
 
 
-@either_plan
-def test_sizes_in_pool_that_lose_to_the_planned_replicas_are_named(values):
-    objects, unused = install(values, replicas=1, max=2)
+def test_sizes_in_pool_that_lose_to_the_planned_replicas_are_named():
+    objects, unused = install(PLANNED, replicas=1, max=2)
     assert named(objects, "Deployment")["verifier-main"]["spec"]["replicas"] == 20
     assert {"pool.scaling.max", "pool.scaling.replicas"} <= set(unused)
 
 
 def test_a_plan_has_no_unused_values():
     assert install(PLANNED)[1] == {}
-
-
-@pytest.mark.parametrize(("scaling", "limit"), [({}, 40), ({"max": 2}, 2)])
-def test_the_defaults_that_reuse_values_keeps_are_no_limit(tmp_path, scaling, limit):
-    chart = shutil.copytree(CHART, tmp_path / "chart")
-    defaults = yaml.safe_load((chart / "values.yaml").read_text())
-    defaults["pool"]["scaling"] = {"owner": "fixed", "replicas": 1, "min": 1, "max": 8, "sessions": None}  # of 0.5.0
-    (chart / "values.yaml").write_text(yaml.safe_dump(defaults))
-    objects, _ = install(PLANNED_BY_0_5, chart, owner="autoscaler", **scaling)
-    assert max_verifiers(objects) == limit

@@ -60,7 +60,6 @@ class Router:
 
         verifier NAME [class=C] [max_sessions=N] [engine=vllm] [k=N]    a verifier connects; likewise ``drafter NAME``
                  [step=SECONDS]                 its step time
-                 [buffers=no]                   it is of a version without draft buffers
                  [credit=N]                     the most rounds that it runs for one task
                  [head=MODEL]                   its own drafter
         drafter NAME [ahead] [host=NAME]        it can draft ahead; it shares the GPU of this verifier
@@ -162,7 +161,6 @@ class Router:
             capabilities=VLLM_CAPABILITIES if options.get("engine") == VLLM else Capabilities(),
             cost_curve=((1, float(options["step"])),) if "step" in options else (),
             resources=_resources(name),
-            has_draft_buffers=options.get("buffers") != "no",
             max_credit=int(options.get("credit", 1)),
             head=HeadInfo(options["head"], "h") if "head" in options else None,
         )

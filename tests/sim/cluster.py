@@ -55,7 +55,6 @@ class Cluster(VirtualRouter):
                 projectors=projectors,
                 kv_tokens=scenario.kv_tokens,
                 max_credit=scenario.max_credits[index % len(scenario.max_credits)],
-                has_draft_buffers=index >= scenario.unbuffered_verifiers,
             )
             self._add(Side.VERIFIER, target)
         self.feature_drafters: list[CheckedDrafter] = []  # of every draft worker, across restarts

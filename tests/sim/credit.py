@@ -25,7 +25,7 @@ class CheckedVerifier(NativeVerifier):
 
     def submit(self, router_id: str, task: VerifyTask, now: float) -> VerifyResult | None:
         assert task.credit <= self._max_credit, task
-        assert self._max_credit > 1 or not task.is_update, f"an older verifier would run {task} as a round"
+        assert self._max_credit > 1 or not task.is_update, f"{task} renews credit that was never granted"
         fence = task.fence
         lease, end = (fence.session_id, fence.lease_epoch), fence.round_id + task.credit
         granted = self._granted.get(lease, range(0))
@@ -48,7 +48,7 @@ class CheckedVerifier(NativeVerifier):
             self._world.occurred.update(
                 round_on_credit=result.continues,
                 spent_credit=len(granted) == self._max_credit > 1 and fence.round_id == granted[-1],
-                older_verifier=self._max_credit == 1,
+                verifier_without_credit=self._max_credit == 1,
             )
 
     def record(self, result: VerifyResult) -> None:
@@ -60,7 +60,7 @@ class CheckedVerifier(NativeVerifier):
         paths = None
         if verdict.tree_id:
             tree = self._trees[fence.session_id, verdict.tree_id]
-            paths = tree.proposers[verdict.tree_proposer]
+            paths = next(each for each in tree.proposers if (each.drafter, each.proposer_model_id) == verdict.proposer)
             committed = self.tokens(fence.session_id)[tree.position : fence.base_len]
             proposal = path_after(paths, committed)
             if verdict.accepted:

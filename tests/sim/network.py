@@ -59,7 +59,7 @@ class Connection:
         assert self.worker.alive
         self.up = True
         self._connects += 1
-        # The stream stays anonymous until its first batch, the worst case for a worker: older routers behave this way.
+        # The stream stays anonymous until its first batch.
         self.streams = SimStreams(SimStream, drain_notice=None)
         self.stream = self.streams.add()
         return self.router_id

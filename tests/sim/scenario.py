@@ -42,8 +42,7 @@ class Scenario:
     drains: int = 0  # number of times a worker drains and is replaced
     registry_updates: int = 0  # number of registry updates to a random subset; the final one lists all workers
     verifier_max_sessions: int = 64
-    max_credits: tuple[int, ...] = (MAX_CREDIT,)  # by verifier, repeating; 1 is a version without credit
-    unbuffered_verifiers: int = 0  # number of verifiers of a version without draft buffers
+    max_credits: tuple[int, ...] = (MAX_CREDIT,)  # by verifier, repeating
     guardrail_changes: int = 0  # number of times a guardrail sets another K
     cost: StepCost = DEFAULT_STEP_COST
     kv_tokens: int = 65536  # KV cache capacity of each verifier
@@ -213,6 +212,5 @@ def scenario_for_seed(seed: int) -> Scenario:
         max_credits=tuple(rng.choice((1, 2, 5, *[MAX_CREDIT] * 4)) for _ in range(scenario.verifiers)),
         slow_client_rate=rng.choice((0.0, 0.4)),
         speculation=rng.choice((scenario.speculation, without_fixed_k)),  # a fixed K mostly means lockstep
-        unbuffered_verifiers=rng.choice((0, 0, 0, 1)),
         guardrail_changes=scenario.guardrail_changes or rng.choice((0, 0, 4)),
     )

@@ -70,12 +70,12 @@ def test_the_random_scenarios_exercise_the_whole_protocol() -> None:
     missing = {
         *("round_on_credit", "renewal", "recall", "spent_credit", "follow_up", "outdated_follow_up", "discarded_row"),
         *("accepted_from_model_tree", "accepted_from_branch", "accepted_from_lookup_in_tree"),
-        *("tree_under_guardrail", "paused_session", "older_verifier", "older_router"),
+        *("tree_under_guardrail", "paused_session", "verifier_without_credit", "router_without_credit"),
     }
     for seed in range(4 * len(SCENARIOS)):
         cluster = Cluster(seed, scenario_for_seed(seed))
         cluster.run()
-        missing -= set(cluster.world.occurred + Counter(older_router=cluster.scenario.policy.credit == 1))
+        missing -= set(cluster.world.occurred + Counter(router_without_credit=cluster.scenario.policy.credit == 1))
         if not missing:
             break
     assert not missing

@@ -171,7 +171,6 @@ class SimVerifier(SimProcess):
         projectors: Sequence[Projector] = (),
         kv_tokens: int = 65536,
         max_credit: int = MAX_CREDIT,
-        has_draft_buffers: bool = True,
     ) -> None:
         """``max_sessions`` is the real limit. The verifier advertises 64, as if other routers used the rest."""
         self._send, self._cost = send, cost
@@ -179,7 +178,6 @@ class SimVerifier(SimProcess):
         self.pump: Callable[[], None] = lambda: None  # sends pending context features
         self._step_failure_rate = step_failure_rate
         self._max_credit = max_credit
-        self._has_draft_buffers = has_draft_buffers and max_credit > 1
         self.step_times: list[tuple[float, float]] = []  # start and end
         super().__init__(world, address)
 
@@ -217,13 +215,11 @@ class SimVerifier(SimProcess):
             max_draft_tokens=32,
             cost_curve=self._cost.curve,
             max_credit=self._max_credit,
-            has_draft_buffers=self._has_draft_buffers,
             projectors=tuple(info.features),
             resources=ComputeResources(self.address),
         )
 
     def receive(self, router_id: str, tasks: Sequence[VerifyTask | Trees]) -> None:
-        assert self._has_draft_buffers or not any(isinstance(task, Trees) for task in tasks), tasks
         self.loop.receive(router_id, tasks)
         self.pump()
 
@@ -261,8 +257,6 @@ class SimVerifier(SimProcess):
                 self.verifier.feeds.send_step_features(span, data)
         self.verifier.check_integrity()
         report = self.verifier.report(plan, duration_s)
-        if self._max_credit == 1:  # an older verifier
-            report = replace(report, cost_curve=())
         for item in served.results:
             self.verifier.check_credit(item)
             self.verifier.record(item)

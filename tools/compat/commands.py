@@ -1,12 +1,11 @@
 """Runs command lines only as far as argument parsing."""
 
-import argparse
 import os
 import runpy
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
-from typing import Any, NoReturn
+from typing import NoReturn
 from unittest import mock
 
 import click
@@ -16,7 +15,7 @@ from click.testing import CliRunner, Result
 class Parsing(BaseException):
     """Raised in place of parsing. It is not an Exception, so that the program's handlers let it through."""
 
-    def __init__(self, parser: argparse.ArgumentParser | click.Command, arguments: Sequence[str]) -> None:
+    def __init__(self, parser: click.Command, arguments: Sequence[str]) -> None:
         self.parser = parser
         self.arguments = list(arguments)
 
@@ -30,20 +29,13 @@ class Delegated(BaseException):
 
 
 def run_until_parsing(module: str, arguments: Sequence[str] = ()) -> Parsing:
-    """Run ``python -m module`` in this process, and stop it when it is about to parse its arguments.
+    """Run ``python -m module`` in this process, and stop it when it is about to parse its arguments."""
 
-    Releases up to 82cfeeb parse with argparse, and later ones with click.
-    """
-
-    def stop(parser: argparse.ArgumentParser, args: Sequence[str] | None = None) -> NoReturn:
-        raise Parsing(parser, arguments if args is None else args)
-
-    def stop_click(command: click.Command, _name: str, args: Sequence[str]) -> NoReturn:
+    def stop(command: click.Command, _name: str, args: Sequence[str]) -> NoReturn:
         raise Parsing(command, args)
 
     with (
-        mock.patch.object(click.Command, "make_context", stop_click),
-        mock.patch.object(argparse.ArgumentParser, "parse_args", stop),
+        mock.patch.object(click.Command, "make_context", stop),
         mock.patch.object(sys, "argv", [module, *arguments]),
         mock.patch.object(os, "_exit", sys.exit),
         warnings.catch_warnings(),
@@ -71,23 +63,13 @@ def run_cli(arguments: Sequence[str]) -> Result | Delegated:
             return delegated
 
 
-def program_flags(parser: argparse.ArgumentParser | click.Command, path: str) -> Iterator[tuple[str, list[str]]]:
+def program_flags(parser: click.Command, path: str) -> Iterator[tuple[str, list[str]]]:
     """Yield a program and each of its subcommands with their flags, each flag followed by sample values."""
-    subcommands: dict[str, Any] = {}
     flags = []
-    if isinstance(parser, click.Command):
-        subcommands = getattr(parser, "commands", {})
-        for option in parser.get_params(click.Context(parser, **parser.context_settings)):
-            if isinstance(option, click.Option):
-                sample = next(iter(getattr(option.type, "choices", [1])))
-                flags += [flag + f" {sample}" * (not option.is_flag) for flag in option.opts]
-    else:
-        for action in parser._actions:  # noqa: SLF001  # argparse has no public way to list them
-            if isinstance(action.choices, dict) and not action.option_strings:
-                subcommands = action.choices
-            sample = next(iter(action.choices or [1]))
-            num_values = action.nargs if isinstance(action.nargs, int) else 1
-            flags += [flag + f" {sample}" * num_values for flag in action.option_strings]
+    for option in parser.get_params(click.Context(parser, **parser.context_settings)):
+        if isinstance(option, click.Option):
+            sample = next(iter(getattr(option.type, "choices", [1])))
+            flags += [flag + f" {sample}" * (not option.is_flag) for flag in option.opts]
     yield path, flags
-    for name, subcommand in subcommands.items():
+    for name, subcommand in getattr(parser, "commands", {}).items():
         yield from program_flags(subcommand, f"{path} {name}")

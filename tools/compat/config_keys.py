@@ -12,7 +12,6 @@ from paceline.local.spec import ClusterSpec, Configurations
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 
 _SERVICES: dict[str, Any] = {
-    "target": VerifierConfig,
     "verifier": VerifierConfig,
     "draft": DraftConfig,
     "router": RouterConfig,

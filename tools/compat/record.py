@@ -23,7 +23,6 @@ from tools.compat.commands import Delegated, program_flags, run_cli, run_until_p
 
 ENGINE_PROCESS = "paceline.verifier.delegating.process.__main__"  # only a verifier starts it, and it has no flags
 CONFIG_CLASSES = {
-    "target": "TargetConfig",
     "verifier": "VerifierConfig",
     "draft": "DraftConfig",
     "router": "RouterConfig",

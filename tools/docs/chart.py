@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from paceline.config.aliases import CONFIG_KEYS
 from paceline.config.base import StrictConfig
 from paceline.config.common import JAEGER_URL_PATTERN
 from paceline.config.draft import DraftConfig
@@ -422,24 +421,11 @@ def schema() -> str:
         for field in group["properties"].values():
             field.pop("default", None)
             field.pop("title", None)
-    for service in (VerifierConfig, DraftConfig, RouterConfig, AutoscalerConfig):
-        _allow_deprecated_keys(root["$defs"], service)
     _match_guardrails_loader(root["$defs"])
     for group, key in REMOVED_SETTINGS:
         root["$defs"][group]["properties"][key] = {"deprecated": True, "description": "Removed; see `state`."}
     root["$defs"]["RoutesConfig"]["properties"]["version"]["type"] = ["string", "number"]
     return json.dumps({"$schema": "https://json-schema.org/draft/2020-12/schema", **root}, indent=1) + "\n"
-
-
-def _allow_deprecated_keys(definitions: dict[str, Any], service: type[StrictConfig]) -> None:
-    """Let old keys pass Helm's validation. The service renames them and warns."""
-    for old, new in CONFIG_KEYS[service.alias_scope].items():
-        *groups, new_key = new.split(".")
-        properties = definitions[service.__name__]["properties"]
-        for group in groups:
-            properties = definitions[properties[group]["$ref"].rpartition("/")[2]]["properties"]
-        deprecation = {"deprecated": True, "description": f"Deprecated name of `{new_key}`."}
-        properties[old.rpartition(".")[2]] = properties[new_key] | deprecation
 
 
 def _match_guardrails_loader(definitions: dict[str, Any]) -> None:

@@ -21,8 +21,7 @@ DELEGATED = {
 }
 _INTRODUCTION = """\
 Every command also takes `--help` and `--version`. The services (`python -m paceline.router`, `.verifier`, `.draft`)
-take `--config FILE` and `--set KEY=VALUE` with the keys in [Configuration](configuration.md).
-[Upgrading](upgrading.md) lists deprecated names."""
+take `--config FILE` and `--set KEY=VALUE` with the keys in [Configuration](configuration.md)."""
 _MIN_SHARING_COMMANDS = 4  # an option that this many commands declare alike is described once
 _HEADER = ("option", "description")
 

@@ -214,7 +214,7 @@ def _build_common(options: RequestOptions) -> generation_pb2.GenerateRequest:
             )
         request.speculation.mode = _MODES[speculation.mode]
         request.speculation.drafter = speculation.drafter
-        if not speculation.continuations:  # Omit the default, because older routers reject unknown fields.
+        if not speculation.continuations:
             request.speculation.continuations = False
         if speculation.max_draft_tokens is not None:
             request.speculation.max_draft_tokens = speculation.max_draft_tokens
@@ -222,7 +222,6 @@ def _build_common(options: RequestOptions) -> generation_pb2.GenerateRequest:
 
 
 def _set_prompt_options(message: generation_pb2.PromptOptions, options: Mapping[str, Any]) -> None:
-    """Leave the message unset if no option is given, because older routers reject unknown fields."""
     if (add := options.get("add_special_tokens")) is not None:
         message.add_special_tokens = checks.boolean("add_special_tokens", add)
     if (limit := options.get("truncate_prompt_tokens")) is not None:

@@ -7,13 +7,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from paceline_client import _checks as checks
-from paceline_client._aliases import with_aliases
 from paceline_client._errors import RpcFailure
 
 _MIN_DELAY_S = 0.05  # Retries are normally limited by time alone, so a zero delay would be a busy loop.
 
 
-@with_aliases
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
     """How to retry when a server fails, before or during a response.

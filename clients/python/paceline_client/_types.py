@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
-from paceline_client._aliases import with_aliases
-
 
 class TokenSource(Enum):
     """How a committed token was produced. Every token has exactly one source."""
@@ -70,7 +68,7 @@ class Token:
     text: str = field(default="", compare=False)
     """The text that the token completes. It is empty within a character, and for a token that the output omits, such
     as the end of sequence. Joined, the texts are the response's text, followed by any stop string and the rest of its
-    last token. With a server older than 0.5, the last token of each round has the text of the whole round."""
+    last token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,7 +298,6 @@ class Generation:
         return self.started.trace_id
 
 
-@with_aliases
 @dataclass(frozen=True, slots=True)
 class Model:
     """A served model."""

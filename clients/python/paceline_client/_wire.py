@@ -107,8 +107,8 @@ def parse_models(message: generation_pb2.ListModelsResponse) -> tuple[Model, ...
             verifiers=model.verifiers,
             drafts=model.drafts,
             cost_curve=tuple((point.tokens, point.seconds) for point in model.cost_curve),
-            engines=tuple(model.engines) or ("native",),  # an older router reports neither engines nor the claim
-            identical_text=model.identical_text or not model.HasField("identical_text"),
+            engines=tuple(model.engines),
+            identical_text=model.identical_text,
             unsupported_options=tuple(model.unsupported_options),
             routes_to=tuple(model.routes_to),
             is_default_route=model.is_default_route,

@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 from urllib.parse import unquote
 
-ROUNDS_KEY = "paceline-rounds-per-message"  # Sent as metadata, which older routers ignore.
+ROUNDS_KEY = "paceline-rounds-per-message"
 GATHER_KEY = "paceline-gather-rounds"
-MERGED_ROUNDS_KEY = "paceline-merged-rounds"  # Of the 0.4 SDK. Routers accept and ignore it.
 KEEP_ALIVE_KEY = "paceline-keep-alive"
 IDEMPOTENCY_KEY = "paceline-idempotency-key"
 RETRY_NUMBER_KEY = "paceline-retry-number"

@@ -11,16 +11,15 @@ and the record of expired files; the lines are laid out as in version 1.
 
 import fcntl
 import hashlib
-import io
 import json
 import os
 import re
 from collections.abc import Iterable, Iterator
+from compression import zstd
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-import zstandard
 from pydantic_core import PydanticSerializationError, to_json
 
 from paceline.audit.records import Record
@@ -122,7 +121,7 @@ def read_log_lines(path: Path) -> Iterator[bytes]:
         path = path.with_suffix(COMPRESSED)
     with path.open("rb", _READ_BYTES) as file:
         try:
-            lines = io.BufferedReader(zstandard.open(file), _READ_BYTES) if path.name.endswith(COMPRESSED) else file
+            lines = zstd.open(file) if path.name.endswith(COMPRESSED) else file
             if (header := lines.readline()).endswith(b"\n"):
                 check_version(path.name, header)
                 yield header
@@ -130,5 +129,5 @@ def read_log_lines(path: Path) -> Iterator[bytes]:
                     if not line.endswith(b"\n"):
                         return
                     yield line
-        except zstandard.ZstdError as error:
+        except (zstd.ZstdError, EOFError) as error:
             raise CorruptFile(f"{path.name} cannot be decompressed: {error}") from error

@@ -4,10 +4,10 @@ import errno
 import fcntl
 import logging
 import os
+import shutil
+from compression import zstd
 from contextlib import suppress
 from pathlib import Path
-
-import zstandard
 
 from paceline.audit.anchors import ANCHOR, anchor_folder, append_expired
 from paceline.audit.chain import COMPRESSED, LOG, list_log_files, open_private
@@ -64,7 +64,9 @@ def _compress(path: Path, stat: os.stat_result) -> int:
     part = path.with_suffix(".part")
     try:
         with path.open("rb") as plain, open(part, "wb", opener=open_private) as packed:
-            _, size = zstandard.ZstdCompressor(write_checksum=True).copy_stream(plain, packed)
+            with zstd.open(packed, "wb", options={zstd.CompressionParameter.checksum_flag: 1}) as compressor:
+                shutil.copyfileobj(plain, compressor)
+            size = packed.tell()
             packed.flush()
             os.fsync(packed)
     except OSError as error:

@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from cachetools import FIFOCache
+
 SHARED = "shared_input"  # the key of a ``SharedInput`` in a record that is yet to be written
 INPUT_FIELDS = ("options", "prompt", "text", "messages", "tools", "prediction", "prompt_options")
 WINDOW = 128  # how many inputs back a reference can reach, which bounds a reader's memory
@@ -54,17 +56,13 @@ class InputUnpacker:
     """Restores the request records of one file, which it must be given in order."""
 
     def __init__(self) -> None:
-        self._inputs: dict[str, dict[str, Any]] = {}  # by digest, oldest first
+        self._inputs: FIFOCache[str, dict[str, Any]] = FIFOCache(WINDOW)  # by digest
 
     def unpack(self, record: dict[str, Any]) -> bool:
         """Add the input that the record refers to. Return False if that is missing or was changed."""
         if "input_id" in record:
             fields = _input_of(record)
-            digest = _digest(_canonical(fields))
-            self._inputs.pop(digest, None)
-            self._inputs[digest] = fields
-            if len(self._inputs) > WINDOW:
-                del self._inputs[next(iter(self._inputs))]
+            self._inputs[_digest(_canonical(fields))] = fields
         elif "input_of" in record:
             if record["input_of"] not in self._inputs:
                 return False

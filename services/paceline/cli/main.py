@@ -10,14 +10,12 @@ try:
 except ModuleNotFoundError:
     raise SystemExit("Error: the CLI is not installed; in the Paceline checkout, run pip install '.[cli]'") from None
 
-from paceline.cli import aliases
 from paceline.config.variables import misspelt_variables
 from paceline.runtime.machine.heap import GC_THRESHOLD
-from paceline.runtime.programs.arguments import print_deprecation_warnings
 from paceline.runtime.programs.key_log import ignore_unwritable_key_log
 from paceline.runtime.programs.locales import restart_in_utf8_if_ascii, substitute_unencodable_output
 from paceline.runtime.programs.process import exit_on_sigterm_as_pid_1
-from paceline.runtime.programs.suggestions import suggesting
+from paceline.runtime.programs.suggestions import suggesting_synonyms
 from paceline.terminal.internal_errors import report_internal_errors
 
 _COMMANDS_BY_HEADING = {
@@ -60,7 +58,7 @@ _COMMANDS_BY_HEADING = {
 }
 COMMANDS = {name: summary for commands in _COMMANDS_BY_HEADING.values() for name, summary in commands.items()}
 _COMMANDS_BY_PACKAGE = {
-    "serving": ("serve", "up"),
+    "serving": ("serve",),
     "generation": ("generate", "chat", "eval"),
     "operations": ("status", "drain", "cache", "routes", "models", "doctor"),
     "training": ("adapt", "dataset", "train", "learn", "drafter"),
@@ -73,21 +71,11 @@ _PACKAGES = {name: package for package, names in _COMMANDS_BY_PACKAGE.items() fo
 class LazyGroup(click.Group):
     """Loads command NAME lazily, as the ``command`` attribute of the module NAME in its package."""
 
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        with suggesting(list(args)):
-            return super().parse_args(ctx, args)
-
     def invoke(self, ctx: click.Context) -> Any:
         for warning in misspelt_variables(os.environ):
             click.echo(f"warning: {warning}", err=True)
-        with print_deprecation_warnings(), suggesting(list(ctx.args)):
+        with suggesting_synonyms():
             return super().invoke(ctx)
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        # Shell completion parses unfinished command lines, which must be neither redirected nor warned about.
-        return super().resolve_command(ctx, args if ctx.resilient_parsing else aliases.translate(args))
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -95,8 +83,9 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
+        module = "serve" if cmd_name == "up" else cmd_name
         try:
-            command = importlib.import_module(f"paceline.cli.{_PACKAGES[cmd_name]}.{cmd_name}").command
+            command = importlib.import_module(f"paceline.cli.{_PACKAGES[module]}.{module}").command
         except ModuleNotFoundError as error:
             message = f"{cmd_name} requires {error.name}; in the Paceline checkout, run pip install '.[all]'"
             raise click.ClickException(message) from error

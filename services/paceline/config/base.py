@@ -18,7 +18,6 @@ class StrictConfig(BaseModel):
         defer_build=True,  # a process uses few of the schemas that it imports
     )
 
-    alias_scope: ClassVar[str] = ""  # selects this schema's deprecated keys in aliases.CONFIG_KEYS
     # Optional conditions and limits. One that is left blank is refused, as it would otherwise be lifted unnoticed.
     never_blank: ClassVar[tuple[str, ...]] = ()
 

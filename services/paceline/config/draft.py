@@ -80,8 +80,6 @@ class ContinuationConfig(StrictConfig):
 class DraftConfig(WorkerConfig):
     """A draft worker runs the drafters."""
 
-    alias_scope = "draft"
-
     engine: DraftEngineConfig | None = DraftEngineConfig(model="demo@layers=6")
     """The draft model of the `model` drafter. Null runs without one, which is the default with
     `hidden.checkpoint` unless another setting names `model`."""

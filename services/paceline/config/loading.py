@@ -15,7 +15,6 @@ from typing import Any, get_args
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from paceline.config.aliases import CONFIG_KEYS, rename_keys
 from paceline.config.base import StrictConfig
 from paceline.config.expectations import describe_expected
 from paceline.config.spelling import misspelt
@@ -87,15 +86,7 @@ def build[ConfigT: StrictConfig](
     root = overridden(root, kind, overrides)
 
     def locate(path: _Path) -> str:
-        dotted = ".".join(map(str, path)) + "."
-        # The user may have given the value under a deprecated name.
-        spellings: list[_Path] = [path]
-        for old, new in CONFIG_KEYS.get(kind.alias_scope, {}).items():
-            if dotted.startswith(f"{new}."):
-                below = path[new.count(".") + 1 :]
-                spellings.append([*old.split("."), *below])
-        deepest_match = max(map(root.along, spellings), key=len)
-        return deepest_match[-1].location
+        return root.along(path)[-1].location
 
     values = _expand(to_values(root, kind), (), os.environ, locate)
     return _validate(kind, values, root.source, locate, scope)
@@ -104,14 +95,13 @@ def build[ConfigT: StrictConfig](
 def parse[ConfigT: StrictConfig](
     kind: type[ConfigT], values: Mapping[str, Any], *, source: str = "configuration"
 ) -> ConfigT:
-    """Rename deprecated keys and validate. Raises InvalidRequest naming the first invalid field."""
+    """Validate. Raises InvalidRequest naming the first invalid field."""
     return _validate(kind, values, source, lambda _: source)
 
 
 def _validate[ConfigT: StrictConfig](
     kind: type[ConfigT], values: Mapping[str, Any], source: str, locate: _Locate, scope: Scope | None = None
 ) -> ConfigT:
-    values = rename_keys(kind.alias_scope, values)
     for path, expected, got in find_mistakes(values, kind):
         raise InvalidRequest(_known_field_name(kind, path), expected=expected, got=got, hint=f"in {locate(path)}")
     try:

@@ -98,7 +98,6 @@ class ResponseStoreConfig(StrictConfig):
 class RouterConfig(ServiceConfig):
     """A router serves the HTTP and gRPC APIs and schedules rounds on the workers."""
 
-    alias_scope = "router"
     never_blank = ("tenant_max_sessions", "tenant_max_waiting", "max_tokens_limit", "request_timeout_s")
 
     verifiers: tuple[str, ...] = ()
@@ -192,8 +191,6 @@ class RouterConfig(ServiceConfig):
     draft_deadline_ms: float | None = Field(None, gt=0)
     """Maximum time a round waits for its draft. By default three measured verify steps plus 50 ms. A round in
     which a draft model may prefill on the verifier's processor waits up to five times as long."""
-    max_draft_leaves: int = Field(8, ge=0, le=32)
-    """Has no effect. It is accepted so that older configuration files still load."""
     draft_ahead: Literal["auto", "always", "never"] = "auto"
     """Whether draft models may keep drafting during verification. `auto` allows it unless a draft worker competes with
     the verifier for CPU cores or a GPU. With `always`, rounds never wait for a model that can. Either way, drafting

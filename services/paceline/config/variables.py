@@ -19,7 +19,6 @@ NAMES = (
     "KERNELS",
     "LOGIT_TOLERANCE",
     "MATMUL",
-    "NATIVE",
     "PEERS_HOST",
     "PREPARED_HOME",
     "QUICK_TIMING",

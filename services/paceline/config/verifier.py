@@ -161,8 +161,6 @@ class ImagesConfig(StrictConfig):
 class VerifierConfig(WorkerConfig):
     """A verifier runs the target model."""
 
-    alias_scope = "verifier"
-
     engine: TargetEngineConfig = TargetEngineConfig()
     chat_template: str = ""
     """A Jinja chat template that replaces the model's: a file's path, or the template's text."""

@@ -1,13 +1,13 @@
 """The target cache reader. It opens any cache in version 2 of DeepSpec's format."""
 
 import mmap
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from cachetools import LRUCache
 from numpy.typing import NDArray
 
 from paceline.datasets.integrity import CorruptSample, Fault, check_bounds, check_content
@@ -30,7 +30,7 @@ class TargetCache:
         path = folders[0] / CHECKSUM_FILE
         self._checksums = _read_records(path, CHECKSUM_RECORD, num_samples) if path.exists() else None
         self._verified = np.zeros(num_samples, np.bool_)
-        self._mapped_shards: OrderedDict[int, mmap.mmap] = OrderedDict()
+        self._mapped_shards: LRUCache[int, mmap.mmap] = LRUCache(MAX_MAPPED_SHARDS)  # array views outlive eviction
 
     @classmethod
     def open(cls, *folders: Path | str, check: bool = True) -> TargetCache:
@@ -138,9 +138,6 @@ class TargetCache:
         if shard_id not in self._mapped_shards:
             with self.shard_path(shard_id).open("rb") as file:
                 self._mapped_shards[shard_id] = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-            if len(self._mapped_shards) > MAX_MAPPED_SHARDS:
-                self._mapped_shards.popitem(last=False)  # live array views keep the mapping open
-        self._mapped_shards.move_to_end(shard_id)
         return self._mapped_shards[shard_id]
 
     def _key(self, sample_id: int) -> int:

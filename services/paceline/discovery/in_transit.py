@@ -23,8 +23,7 @@ class TasksInTransit:
             self._num_sent += 1
 
     def acknowledge(self, heartbeat: Heartbeat) -> set[str]:
-        """Return the sessions with a task that the heartbeat predates. For older verifiers, none are known."""
-        num_received = heartbeat.num_received_tasks if heartbeat.HasField("num_received_tasks") else self._num_sent
-        while len(self._session_ids) > max(0, self._num_sent - num_received):
+        """Return the sessions with a task that the heartbeat predates."""
+        while len(self._session_ids) > max(0, self._num_sent - heartbeat.num_received_tasks):
             self._session_ids.popleft()
         return set(self._session_ids)

@@ -11,10 +11,10 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from importlib import metadata
 from typing import Any, Protocol
 
 import grpc
+from cachetools import FIFOCache
 from paceline_client.transport import describe_grpc_error
 
 from paceline.discovery.in_transit import TasksInTransit
@@ -33,8 +33,6 @@ from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Una
 from paceline.types.images import ImageTokens, Pixels
 from paceline.types.messages import (
     EMPTY_PROPOSAL,
-    PROTOCOL_VERSION,
-    SAMPLER_VERSION,
     DraftResult,
     DraftTask,
     Fence,
@@ -82,7 +80,7 @@ Task = DraftTask | VerifyTask | Commits | Trees
 
 
 class WorkerAdapter[TaskT: Task](Protocol):
-    """The RPCs and message encoding of one link, which depend on its worker's kind and release."""
+    """The RPCs and message encoding of one link, which depend on its worker's kind."""
 
     @property
     def side(self) -> Side: ...
@@ -153,7 +151,6 @@ class Link[TaskT: Task]:
         self._perf = perf
         self._router_id = router_id
         self._stub: Any = None
-        self._batches_releases = False  # learned from the connected worker's first reply
         self._opens = OpenBatcher(partial(self._call, "Open"))
         self._outbox: list[TaskT] = []
         self._in_transit: TasksInTransit | None = None  # only verifiers acknowledge tasks
@@ -204,7 +201,7 @@ class Link[TaskT: Task]:
         return str(response.incarnation)
 
     async def release(self, *calls: Release) -> None:
-        """Release sessions, in one RPC if the worker can take that. Raises PacelineError."""
+        """Release sessions, in one RPC if they fit. Raises PacelineError."""
         requests = [
             common.ReleaseRequest(
                 session_id=call.session_id,
@@ -216,10 +213,10 @@ class Link[TaskT: Task]:
         ]
         while requests:
             request = requests.pop(0)
-            if self._batches_releases and sum(item.ByteSize() for item in (request, *requests)) <= MAX_BATCH_BYTES:
+            if sum(item.ByteSize() for item in (request, *requests)) <= MAX_BATCH_BYTES:
                 request.more.extend(requests)
                 requests = []
-            self._batches_releases = (await self._call("Release", request, RELEASE_TIMEOUT_S)).takes_more
+            await self._call("Release", request, RELEASE_TIMEOUT_S)
 
     async def missing_images(self, cache_scope: str, digests: Sequence[bytes]) -> Sequence[bytes]:
         request = verifier.FindImagesRequest(cache_scope=cache_scope, digests=digests)
@@ -285,10 +282,9 @@ class Link[TaskT: Task]:
         self._router_id = f"{self._base_id}.{self.counters.connects}"
         self._lost.clear()
         call = stub.Rounds()
-        self._stub, self._batches_releases = stub, False
+        self._stub = stub
         if self._adapter.side is Side.VERIFIER:
             self._in_transit = TasksInTransit(MAX_QUEUED_TASKS)
-        self._opens = OpenBatcher(partial(self._call, "Open"))
         self._log("%s worker %s is up, incarnation %s", self._adapter.side.value, self.address, info.incarnation)
         self._listener.up(self._adapter.side, self.address, info, self._router_id)
         spawn = asyncio.get_running_loop().create_task
@@ -310,10 +306,6 @@ class Link[TaskT: Task]:
             self._listener.down(self._adapter.side, self.address)
 
     async def _write(self, call: Any) -> None:
-        if self._adapter.side is Side.VERIFIER:
-            # Older verifiers send heartbeats only once a batch has identified the router, so start with an empty one.
-            async with asyncio.timeout(WRITE_TIMEOUT_S):
-                await call.write(self._adapter.encode(self._router_id, ()))
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -371,8 +363,6 @@ def error_of(error: grpc.aio.AioRpcError) -> PacelineError:
 
 MAX_TOKENIZER_BYTES = 64 * 1024 * 1024
 MAX_CODECS = 64
-# Drafts are only used by a verifier with the same sampler, and the verifiers with these are refused (TargetService).
-OUTDATED_SAMPLER_VERSIONS = frozenset({"1", "2"})
 
 OnDrafts = Callable[[str, Sequence[DraftResult], float], None]
 Step = tuple[Sequence[VerifyResult], StepReport]
@@ -385,7 +375,7 @@ class Codecs:
     """The verifiers' tokenizers and chat templates by fingerprint. Beyond MAX_CODECS, the oldest is evicted."""
 
     def __init__(self) -> None:
-        self._by_fingerprint: dict[str, TextCodec] = {}
+        self._by_fingerprint: FIFOCache[str, TextCodec] = FIFOCache(MAX_CODECS)
 
     def get(self, fingerprint: str) -> TextCodec | None:
         return self._by_fingerprint.get(fingerprint)
@@ -410,8 +400,6 @@ class Codecs:
         if codec_fingerprint(contents) != fingerprint:
             raise InvalidRequest("tokenizer", expected=f"fingerprint {fingerprint}", got=codec_fingerprint(contents))
         codec = await asyncio.to_thread(_load_codec, contents)
-        while len(self._by_fingerprint) >= MAX_CODECS:
-            del self._by_fingerprint[next(iter(self._by_fingerprint))]
         self._by_fingerprint.setdefault(fingerprint, codec)
 
 
@@ -421,16 +409,6 @@ def _load_codec(files: Mapping[str, bytes]) -> TextCodec:
     if markers := codec.chat_format.reasoning:
         end_openers(markers, codec)
     return codec
-
-
-def _outdated(worker: str, description: Any, old_service: str, service: str) -> Unavailable:
-    """Build the error that refuses a worker of early 0.1.0, naming both versions."""
-    return Unavailable(
-        f"incompatible {worker}: it serves {old_service} (paceline 0.1.0, protocol {description.protocol_version}, "
-        f"sampler version {description.sampler_version}), but this router needs {service} "
-        f"(paceline {metadata.version('paceline')}, protocol {PROTOCOL_VERSION}, "
-        f"sampler version {SAMPLER_VERSION}); upgrade the {worker}"
-    )
 
 
 class DraftAdapter:
@@ -444,7 +422,6 @@ class DraftAdapter:
         on_versions: Callable[[str, tuple[DrafterInfo, ...]], None] = lambda *_: None,
         on_trees: Callable[[Trees], None] = lambda _: None,
     ) -> None:
-        self._takes_columns = False
         self._on_trees = on_trees
         self._on_versions = on_versions
         self._on_redis = on_redis
@@ -459,13 +436,10 @@ class DraftAdapter:
             description = await stub.Describe(common.DescribeRequest(), timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
             raise error_of(error) from error
-        if description.sampler_version in OUTDATED_SAMPLER_VERSIONS:
-            raise _outdated("draft worker", description, "DraftService", "DraftService")
-        self._takes_columns = description.takes_columns
         return wire.from_draft_description(description)
 
     def encode(self, router_id: str, tasks: Sequence[DraftTask | Commits]) -> Any:
-        return wire.to_draft_batch(router_id, tasks, as_columns=self._takes_columns)
+        return wire.to_draft_batch(router_id, tasks)
 
     def receive(self, address: str, message: Any, start: float) -> int:
         if self._on_redis is not None and message.HasField("redis"):
@@ -485,24 +459,6 @@ class DraftAdapter:
         return len(results) + num_trees
 
 
-class _VerifierStub(verifier_grpc.VerifierServiceStub):
-    """Also recognises the verifiers of early 0.1.0, which serve TargetService."""
-
-    def __init__(self, channel: grpc.aio.Channel) -> None:
-        super().__init__(channel)  # type: ignore[no-untyped-call]
-        self._describe_target = channel.unary_unary(
-            "/paceline.v1.TargetService/Describe",
-            request_serializer=common.DescribeRequest.SerializeToString,
-            response_deserializer=verifier.VerifierDescription.FromString,  # the field numbers are the same
-        )
-
-    async def refuse_if_outdated(self, timeout_s: float) -> None:
-        """Raise Unavailable, naming both versions, if the worker serves TargetService."""
-        with suppress(grpc.aio.AioRpcError):
-            old = await self._describe_target(common.DescribeRequest(), timeout=timeout_s)
-            raise _outdated("verifier", old, "TargetService", "VerifierService")
-
-
 class VerifierAdapter:
     side = Side.VERIFIER
 
@@ -511,7 +467,6 @@ class VerifierAdapter:
         self._on_heartbeat = on_heartbeat
         self._on_cache = on_cache
         self._codecs = codecs
-        self._older: wire.OlderVerifier | None = None
         self._warn = RateLimitedLogger(log)
         self._lag = ReadLag()
         self._sent_interval_s = 0.0
@@ -521,7 +476,7 @@ class VerifierAdapter:
         return self._lag.interval_s != self._sent_interval_s
 
     def stub(self, channel: grpc.aio.Channel) -> Any:
-        return _VerifierStub(channel)
+        return verifier_grpc.VerifierServiceStub(channel)  # type: ignore[no-untyped-call]
 
     async def handshake(self, stub: Any, timeout_s: float) -> Info:
         try:
@@ -529,16 +484,11 @@ class VerifierAdapter:
             info = wire.from_verifier_description(description)
             await self._codecs.fetch(stub, info, timeout_s)
         except grpc.aio.AioRpcError as error:
-            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                await stub.refuse_if_outdated(timeout_s)
             raise error_of(error) from error
-        self._older = None if description.takes_columns else wire.OlderVerifier()
         self._lag, self._sent_interval_s = ReadLag(), 0.0
         return info
 
     def encode(self, router_id: str, tasks: Sequence[VerifyTask | Trees]) -> Any:
-        if self._older is not None:
-            return self._older.encode(router_id, tasks)
         batch = wire.to_verify_batch(router_id, tasks)
         self._sent_interval_s = self._lag.interval_s
         batch.step_interval_us = round(1e6 * self._sent_interval_s)
@@ -553,10 +503,7 @@ class VerifierAdapter:
             return 0
         if message.sent_us:
             self._lag.observe(message.sent_us / 1e6, time.monotonic())
-        steps = []
-        for part in (message, *message.later_steps):
-            results, step = from_verify_results(part, self._warn)
-            steps.append((results if self._older is None else self._older.results(part, results, self._warn), step))
+        steps = [from_verify_results(part, self._warn) for part in (message, *message.later_steps)]
         self._on_verdicts(address, steps, start)
         return sum(len(results) for results, _ in steps)
 

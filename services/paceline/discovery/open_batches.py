@@ -21,20 +21,15 @@ class _Batch:
 
 
 class OpenBatcher:
-    """Belongs to one connection, whose worker may be too old for batches."""
-
     def __init__(self, call: CallOpen) -> None:
         self._call = call
-        self._takes_more = False
         self._unsent: _Batch | None = None
 
     async def open(self, request: common.SessionOpen, timeout_s: float, *, alone: bool) -> common.OpenResponse:
         """``alone`` is for a session that is slow to open. Raises PacelineError."""
-        if self._takes_more and not alone and (response := await self._open_in_batch(request, timeout_s)) is not None:
+        if not alone and (response := await self._open_in_batch(request, timeout_s)) is not None:
             return response
-        response = await self._call(request, timeout_s)
-        self._takes_more = response.takes_more
-        return response
+        return await self._call(request, timeout_s)
 
     async def _open_in_batch(self, request: common.SessionOpen, timeout_s: float) -> common.OpenResponse | None:
         """Return None if the session needs a call of its own, to be opened or to learn why it was refused."""

@@ -109,7 +109,6 @@ def describe_version(config: DraftConfig, version: OfferedDrafter) -> list[pb.Dr
 
 def describe(config: DraftConfig, offered: list[OfferedDrafter], incarnation: str) -> pb.DraftDescription:
     by_name = {name: entry for entry in offered for name in _served_names(entry.drafter)}
-    preferred = default_drafter(config)
     return pb.DraftDescription(
         protocol_version=PROTOCOL_VERSION,
         sampler_version=SAMPLER_VERSION,
@@ -122,8 +121,7 @@ def describe(config: DraftConfig, offered: list[OfferedDrafter], incarnation: st
             max_message_bytes=MAX_MESSAGE_BYTES,
         ),
         drafters=[_describe_drafter(config, name, entry) for name, entry in by_name.items() if name != FALLBACK],
-        default_drafter=config.default_drafter or ("ngram" if "ngram" in by_name else preferred),
-        preferred_drafter=preferred,
+        preferred_drafter=default_drafter(config),
         takes_cache_salt=True,
         takes_columns=True,
         fallback_drafter=FALLBACK if FALLBACK in by_name else "",

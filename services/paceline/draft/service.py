@@ -87,10 +87,10 @@ def _send(stream: RouterStream, results: Sequence[DraftResult | Trees]) -> None:
     replies = []
     for result in results:
         if isinstance(result, Trees):
-            wire.write_trees(result, message, as_columns=stream.takes_columns)
+            wire.to_trees(result, message.tree_columns.add())
         else:
             replies.append(result)
-    wire.write_draft_results(replies, message, as_columns=stream.takes_columns)
+    wire.write_draft_results(replies, message)
     stream.send(message)
 
 
@@ -421,7 +421,6 @@ class DraftService(WorkerService, DraftServiceServicer):
 
     def _take(self, message: pb.DraftBatch, stream: RouterStream) -> None:
         now = self._clock()
-        stream.takes_columns = message.takes_columns
         tasks = [task for run in message.tasks for task in self._read_tasks(run, stream)]
         submitted = [self._submit(stream.router_id, task, now) for task in tasks]
         if results := [result for result in submitted if result is not None]:

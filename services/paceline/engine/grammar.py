@@ -369,9 +369,9 @@ def _compile_error(grammar: Grammar, reason: str) -> InvalidRequest:
     """The source is not quoted, because the router may have generated it."""
     if _EMBEDDED_SCHEMA_ERROR in reason:  # the position and excerpt would be those of a generated grammar
         reason = _LARK_CONTEXT.sub("", reason)
-    # Routers up to 0.4.0 find the field of a worker's error only in the form "expected ..., got ...".
-    got = Described(f"an error: {_shorten(reason)}")
-    return InvalidRequest(_field(grammar), expected="a grammar that compiles", got=got)
+    return InvalidRequest(
+        _field(grammar), expected="a grammar that compiles", got=Described(f"an error: {_shorten(reason)}")
+    )
 
 
 def _shorten(message: str) -> str:

@@ -68,7 +68,6 @@ class ChosenDrafts(NamedTuple):
     tokens: tuple[int, ...]
     confidences: bytes = b""  # a packed fraction for each
     tree_id: int = 0
-    row_index: int = 0  # in that tree
     proposer: Proposer = NO_PROPOSER
     from_grammar: bool = False
 

@@ -27,7 +27,7 @@ NO_DRAFTS = NextDrafts()
 
 
 def chosen_from(chain: Chain, tokens: tuple[int, ...], confidences: bytes) -> ChosenDrafts:
-    return ChosenDrafts(tokens, confidences, chain.row.tree_id, chain.row_index, chain.row.proposer)
+    return ChosenDrafts(tokens, confidences, chain.row.tree_id, chain.row.proposer)
 
 
 class RoundRequest:

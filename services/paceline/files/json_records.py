@@ -1,4 +1,7 @@
-"""Streams the records of JSON Lines, or the elements of one JSON array, in constant memory."""
+"""Streams the records of JSON Lines, or the elements of one JSON array, in constant memory.
+
+Streaming parsers such as ijson neither report a record's line nor bound its size.
+"""
 
 import json
 import re

@@ -102,7 +102,8 @@ def parse_yaml(text: str, source: str, limits: YamlLimits = DEFAULT_LIMITS, *, s
     if invalid := invalid_unicode(text):
         raise YamlError(f"line {_line_at(text, invalid[0])}: found {invalid[1]}; save the file as UTF-8")
     if yaml.__with_libyaml__:
-        # libyaml is ten times as fast, but refuses a few documents that the Python parser accepts.
+        # libyaml is over ten times as fast as the Python parsers, ruamel.yaml included. But it refuses the surrogate
+        # pairs with which JSON escapes an emoji, and PyYAML's own parser refuses JSON that is indented with tabs.
         with suppress(yaml.YAMLError, UnicodeError):
             return _Builder(yaml.parse(text, yaml.CBaseLoader), source, limits, secret).document()
     try:

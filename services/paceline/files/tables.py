@@ -1,4 +1,7 @@
-"""Streams the rows of a CSV file, and finds its separator and header."""
+"""Streams the rows of a CSV file, and finds its separator and header.
+
+``csv.Sniffer`` cannot do that: it fails on a title above the header and on a single column.
+"""
 
 import csv
 import re

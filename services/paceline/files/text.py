@@ -1,7 +1,7 @@
 """Decodes a text file as a stream, whatever its byte-order mark and line ends."""
 
-import codecs
 import io
+import json
 import os
 import re
 from collections.abc import Iterator
@@ -13,12 +13,6 @@ from paceline.types.errors import Described, InvalidRequest, reason_of
 MAX_RECORD_CHARS = 8 << 20  # of a line, a table row or a JSON record
 CHUNK_CHARS = 256 << 10
 _MAX_NAME_CHARS = 130  # leaves room for the line number in the field of an InvalidRequest
-_ENCODINGS = {
-    codecs.BOM_UTF32_LE: "utf-32",  # begins like UTF-16's mark, so it comes first
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
 _BINARY_FORMATS = {
     b"\x1f\x8b": "a gzip archive",
     b"\x28\xb5\x2f\xfd": "a Zstandard archive",
@@ -103,19 +97,10 @@ def open_text(path: Path, option: str, expected: str = "a readable file") -> Ite
             if start.startswith(signature):
                 hint = "decompress it, or export it as text"
                 raise InvalidRequest(display_name(path), expected="a text file", got=Described(kind), hint=hint)
-        encoding = _encoding(start)
-        errors = "surrogateescape" if encoding == "utf-8-sig" else "surrogatepass"
+        encoding = json.detect_encoding(start)  # UTF-8, UTF-16 or UTF-32; a guess at other encodings would corrupt text
+        errors = "surrogateescape" if encoding.startswith("utf-8") else "surrogatepass"
         with io.TextIOWrapper(binary, encoding, errors) as stream:
             yield TextFile(path, stream)
-
-
-def _encoding(start: bytes) -> str:
-    for mark, encoding in _ENCODINGS.items():
-        if start.startswith(mark):
-            return encoding
-    if re.match(rb"([^\0]\0){2}", start):  # ASCII characters in UTF-16 without a mark
-        return "utf-16-le"
-    return "utf-16-be" if re.match(rb"(\0[^\0]){2}", start) else "utf-8-sig"
 
 
 def invalid_unicode(text: str) -> tuple[int, Described] | None:

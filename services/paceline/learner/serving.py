@@ -1,6 +1,5 @@
 """Takes over the folder and runs the loop."""
 
-import fcntl
 import logging
 import os
 import signal
@@ -9,10 +8,11 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO
+
+import filelock
 
 from paceline.config.learner import LearnerConfig
 from paceline.files import output_kinds
@@ -82,21 +82,19 @@ def owning(config: LearnerConfig) -> Iterator[LearningState]:
             model=config.engine.model, model_id=model_id, base=base, max_traffic_bytes=max_traffic_bytes, **settings
         )
 
-    with _open_lock(folder) as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise Unavailable(f"another learner is using {folder.root}; stop it, or set learner.folder") from None
+    with _lock(folder):
         state = folder.update(configure)
         for path in (folder.trials, folder.runs, folder.caches, folder.versions):
             path.mkdir(PRIVATE, exist_ok=True)
         yield state
 
 
-def _open_lock(folder: LearningFolder) -> BinaryIO:
+def _lock(folder: LearningFolder) -> AbstractContextManager[object]:
     try:
         folder.root.mkdir(PRIVATE, parents=True, exist_ok=True)
-        return (folder.root / ".learner.lock").open("ab")
+        return filelock.FileLock(folder.root / ".learner.lock").acquire(blocking=False)
+    except filelock.Timeout:
+        raise Unavailable(f"another learner is using {folder.root}; stop it, or set learner.folder") from None
     except OSError as error:
         expected = f"a folder that user {os.getuid()} can write"
         raise InvalidRequest("folder", expected=expected, got=str(folder.root), hint=reason_of(error)) from error

@@ -1,11 +1,12 @@
 """The layout of the learner's folder. Everything here blocks, and may raise OSError."""
 
-import fcntl
 import hashlib
 import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+
+import filelock
 
 from paceline.config.loading import parse
 from paceline.files.atomic import write_atomically
@@ -40,8 +41,7 @@ class LearningFolder:
 
     def update(self, change: Callable[[LearningState], LearningState]) -> LearningState:
         """Change the state under a lock, because the operator's commands also write it."""
-        with (self.root / ".state.lock").open("ab") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with filelock.FileLock(self.root / ".state.lock"):
             before = self.read()
             if (after := change(before)) != before:
                 write_atomically(self.state_file, after.model_dump_json(indent=2).encode())

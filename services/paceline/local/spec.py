@@ -8,7 +8,6 @@ from typing import Any, cast
 
 from pydantic import Field
 
-from paceline.config.aliases import rename_keys, rename_overrides
 from paceline.config.base import StrictConfig
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig, DraftEngineConfig
@@ -167,24 +166,23 @@ class Configurations:
         self._spec = spec
         self._threads = threads or ThreadBudget()
         self._pool_sizes = {"verifier": spec.verifiers, "draft": spec.drafts}
-        self._settings = rename_overrides("cluster", spec.settings)
         file = read_config(spec.config)
         self._source = file.source
         assert isinstance(file.value, dict)
-        sections = dict(rename_keys("cluster", file.value))
+        sections = file.value
         build(_Sections, Node(sections, file.source), scope=Scope(_SCHEMAS))
-        # Deprecated keys are renamed before defaults are merged in, or they would conflict with the defaults' keys.
         self._overrides: dict[str, list[Override]] = {}
         for service in SECTIONS:
             prefix = f"{service}."
             given = [*flatten(sections[service])] if service in sections else []
-            given += [parse_override(text.removeprefix(prefix)) for text in self._settings if text.startswith(prefix)]
-            keys = rename_overrides(service, [override.key for override in given], prefix=prefix)
-            self._overrides[service] = [Override(key, node) for key, (_, node) in zip(keys, given, strict=True)]
+            given += [
+                parse_override(text.removeprefix(prefix)) for text in self._spec.settings if text.startswith(prefix)
+            ]
+            self._overrides[service] = given
 
     def check(self) -> None:
         """Raise InvalidRequest if any service's configuration is wrong."""
-        for setting in self._settings:
+        for setting in self._spec.settings:
             service, dot, _ = setting.partition(".")
             if not dot or service not in SECTIONS:
                 expected = "verifier.KEY=VALUE, draft.…, router.…, cache.…, learner.… or autoscaler.…"

@@ -164,7 +164,7 @@ class Preparation:
         model = self.model(request)
         codec = context.codecs(model.codec_fingerprint)
         request = with_model_defaults(request, model, codec, config)
-        options = engine_options(request, model, codec)
+        options = engine_options(request)
         if request.images and context.workers.takes_images(model.model_id):
             options[IMAGES] = len(request.images)
         if options:

@@ -15,7 +15,7 @@ from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits, require_text_fits, truncate
 from paceline.text.infill import infill_stop_tokens
 from paceline.text.output_processor import resume as replay_output
-from paceline.types.capabilities import ANSWER_STOPS, FORCED_IDS, required_options
+from paceline.types.capabilities import ANSWER_STOPS, required_options
 from paceline.types.errors import Described, InvalidRequest, NotFound, Unavailable, Unsupported, quoted
 from paceline.types.messages import HEAD, Finish
 from paceline.types.packed_tokens import PackedTokens
@@ -27,16 +27,7 @@ SESSION_ID_BITS = 96
 MAX_SESSION_ID_CHARS = 128
 MAX_PROMPT_LOGPROBS = 2**16  # they must fit in one message
 MAX_LEASE_EPOCH = 2**62  # leaves room for many more opens below the wire format's 2**64
-_CAPABILITY_FIELDS = (
-    "verification_mode",
-    "temperature",  # greedy decoding never rejects
-    "relaxed_acceptance",
-    "skip_special_tokens",
-    "include_stop_str_in_output",
-    "stop",
-    "stop_token_ids",
-    "ignore_eos",
-)
+_CAPABILITY_FIELDS = ("verification_mode", "temperature", "relaxed_acceptance")  # greedy decoding never rejects
 
 
 def resolve_model(request: Request, workers: Workers, usable: Callable[[], Iterable[Model]]) -> VerifierInfo:
@@ -114,22 +105,11 @@ def check_prompt_options(request: Request, model: VerifierInfo, codec: TextCodec
         raise InvalidRequest("truncate_prompt_tokens", expected=expected, got=limit)
 
 
-def engine_options(request: Request, model: VerifierInfo, codec: TextCodec | None) -> dict[str, object]:
+def engine_options(request: Request) -> dict[str, object]:
     """Return the request's options that not every verifier supports. They are known before tokenisation."""
     requested = request.sampling
     given = {name: value for name in _CAPABILITY_FIELDS if (value := getattr(requested, name)) is not None}
-    sampling = SamplingParams(**given)
-    return required_options(sampling, request.scope_salt, _special_stops(sampling, model, codec))
-
-
-def _special_stops(sampling: SamplingParams, model: VerifierInfo, codec: TextCodec | None) -> tuple[str, ...]:
-    """Return the special tokens in the stop strings, except for those that end the output anyway."""
-    if codec is None or not sampling.stop:
-        return ()
-    ends = sampling.ends(model.eos_token_ids)
-    return tuple(
-        name for token, name in codec.detokenizer().special_tokens_in(sampling.stop).items() if token not in ends
-    )
+    return required_options(SamplingParams(**given))
 
 
 def resolve(
@@ -185,7 +165,6 @@ def resolve(
         domain=request.domain,
         prediction=encoded.prediction,
         rewritten_prompt=encoded.rewritten_prompt,
-        special_stops=_special_stops(sampling, model, codec),
         cache_salt=request.scope_salt,
         history_owner=request.history_owner,
     )
@@ -201,11 +180,10 @@ def _read_prompt(
 ) -> SamplingParams:
     """Return the options for a chat's reasoning, as far as the verifiers of a rolling upgrade can follow them."""
     model_id = model.model_id
-    bare_end = not workers.all_support(model_id, FORCED_IDS)
     answer_stops = bool(spec.sampling.stop) and (
         workers.serves(model_id, [ANSWER_STOPS]) or not workers.serves(model_id, ())
     )
-    return turn.read_prompt(spec, codec, model.eos_token_ids, bare_end=bare_end, answer_stops=answer_stops)
+    return turn.read_prompt(spec, codec, model.eos_token_ids, answer_stops=answer_stops)
 
 
 def new_session_id(rng: random.Random) -> str:

@@ -36,10 +36,9 @@ class Chain:
     drafts: tuple[int, ...]
     confidences: bytes  # a packed fraction for each
     row: TreeRow
-    row_index: int  # in its tree
 
 
-NO_CHAIN = Chain((), b"", TreeRow(), 0)
+NO_CHAIN = Chain((), b"", TreeRow())
 
 
 def rows_by_lease(trees: Trees) -> dict[tuple[str, int], list[TreeRow]]:
@@ -93,8 +92,8 @@ class DraftBuffer:
         committed = text[rows[0].position :]
         spans = [find_path(row.tokens, committed) for row in rows]
         chains = [
-            Chain((), row.confidences[start:end], row, index)
-            for index, (row, (start, end)) in enumerate(zip(rows, spans, strict=True))
+            Chain((), row.confidences[start:end], row)
+            for row, (start, end) in zip(rows, spans, strict=True)
             if start < end
         ]
         if not chains:
@@ -120,7 +119,7 @@ class DraftBuffer:
         best = NO_CHAIN
         best_gain = -1.0
         is_exhausted = True
-        for index, row in enumerate(rows):
+        for row in rows:
             start, end = find_path(row.tokens, committed)
             if start == end:
                 continue
@@ -139,7 +138,7 @@ class DraftBuffer:
             if length and path_gain > best_gain and not self.loses_to_head(confidences[:length]):
                 drafts = _UNPACK[length](row.tokens, TOKEN_BYTES * start)
                 if max(drafts) < self._vocab_size:
-                    best = Chain(drafts, confidences[:length], row, index)
+                    best = Chain(drafts, confidences[:length], row)
                     best_gain = path_gain
         if is_exhausted:
             self._exhausted = rows

@@ -4,7 +4,6 @@ The SDK's exporters report only that a batch failed, and count any HTTP status 2
 page. So this module sends an export without spans itself, with the same address, headers and certificates.
 """
 
-from dataclasses import replace
 from http import HTTPStatus
 from urllib.parse import urlsplit
 
@@ -18,7 +17,7 @@ from paceline.telemetry import sdk
 from paceline.telemetry.environment import Destination
 from paceline.types.errors import InvalidRequest
 
-TIMEOUT_S = 2.0  # for each of at most two attempts, unless the environment sets the exporter's timeout
+TIMEOUT_S = 2.0  # unless the environment sets the exporter's timeout
 _EXPORT_METHOD = "/opentelemetry.proto.collector.trace.v1.TraceService/Export"
 _OWN_CONNECTION = ("grpc.use_local_subchannel_pool", 1)  # a shared one would repeat old errors while it backs off
 _PORTS = "use the OTLP port, usually 4317 for gRPC or 4318 for HTTP"
@@ -26,7 +25,7 @@ _WEB_PAGE = f"it serves a web page, such as Jaeger's UI; {_PORTS}"
 _NOT_OTLP = f"the server there is not an OTLP collector; {_PORTS}"
 _NO_ANSWER = "no answer in time; check the collector and the network"
 _UNAUTHORISED = "the collector refuses the credentials; check telemetry.otlp_headers or OTEL_EXPORTER_OTLP_HEADERS"
-_BROKEN = f"the connection was closed; check http:// against https://, and {_PORTS}"
+_BROKEN = f"the connection was closed; check telemetry.otlp_protocol and http:// against https://; {_PORTS}"
 _CONNECTION_PROBLEMS = (  # words in the errors of gRPC or requests, and what they mean
     (("proxy",), "the proxy does not connect to it; check the proxy variables and no_proxy"),
     (("connection refused",), "nothing listens there; start the collector, or correct the endpoint"),
@@ -40,26 +39,11 @@ _CONNECTION_PROBLEMS = (  # words in the errors of gRPC or requests, and what th
 def export_problem(config: Telemetry, destination: Destination) -> str:
     """Return "PROBLEM; REMEDY", or an empty string if the collector accepts spans. Blocks."""
     try:
-        problem = _attempt(config, destination)
-        if problem not in {_NOT_OTLP, _BROKEN}:
-            return problem
-        other = _with_other_protocol(destination)
-        other_problem = _attempt(config, other)
+        return _attempt(config, destination)
     except (InvalidRequest, OSError) as error:  # from reading a certificate
         return str(error)
     except ValueError:  # its text may quote a secret
         return "the endpoint or a header is malformed; correct it"
-    if other_problem in {"", _UNAUTHORISED}:
-        name = "gRPC" if other.protocol == "grpc" else "HTTP"
-        return f"that port takes OTLP over {name}; set telemetry.otlp_protocol={other.protocol}, or change the port"
-    return other_problem if other_problem in {_WEB_PAGE, _NOT_OTLP} else problem
-
-
-def _with_other_protocol(destination: Destination) -> Destination:
-    url = urlsplit(destination.url)
-    if destination.protocol == "grpc":
-        return replace(destination, url=url._replace(path="/v1/traces").geturl(), protocol="http")
-    return replace(destination, protocol="grpc")
 
 
 def _attempt(config: Telemetry, destination: Destination) -> str:

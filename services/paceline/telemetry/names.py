@@ -125,7 +125,6 @@ LEASE_EPOCH = "paceline.lease.epoch"  # increases each time the session is opene
 DRAFTED = "paceline.drafted"  # draft tokens proposed
 VERIFIED = "paceline.verified"  # draft tokens verified
 ACCEPTED = "paceline.accepted"  # draft tokens accepted
-LEAVES = "paceline.verified_leaves"  # always 0; kept for queries that use it
 TRIMMED = "paceline.trimmed"  # draft tokens that the verifier left out of its step
 AHEAD = "paceline.draft.ahead"  # `hit`, `miss` or `absent`; omitted unless the draft was requested ahead
 HIDDEN_DRAFT_US = "paceline.round.hidden_draft_us"  # estimated draft time that a hit saved

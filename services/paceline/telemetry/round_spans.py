@@ -80,7 +80,6 @@ def _round_attributes(fact: RoundFact, committed: Committed) -> dict[str, AnyVal
         names.DRAFTER: safe_text(committed.drafter),
         names.DRAFTED: committed.drafted,
         names.VERIFIED: verdict.verify_len,
-        names.LEAVES: 0,
         names.ACCEPTED: verdict.accepted,
         names.TRIMMED: committed.drafted - verdict.verify_len,
         names.LOSSY: verdict.lossy,

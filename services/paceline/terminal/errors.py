@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import functools
-import re
 import sys
 from collections.abc import Callable, Iterator
 from importlib.util import find_spec
@@ -14,7 +13,6 @@ from paceline_client import PacelineError as ClientError
 
 from paceline.local.child import StartFailed
 from paceline.terminal.table import printable
-from paceline.terminal.tls import tls_problem
 from paceline.types.errors import Described, InvalidRequest, PacelineError
 
 FAILED = 1
@@ -32,7 +30,6 @@ _ERRNO_HINTS = {
     errno.EROFS: _NOT_WRITABLE_HINT,
     errno.ENOTDIR: _NOT_WRITABLE_HINT,
 }
-_UNREACHABLE = re.compile(r"(\S+:\d+) is unreachable")  # as the SDK words it
 
 
 class _EscapedError(click.ClickException):
@@ -82,8 +79,8 @@ def handle_cli_errors[**P, T](command: Callable[P, T]) -> Callable[P, T]:
         except StartFailed as error:
             raise (BadInput if error.returncode == BAD_INPUT else Failure)(str(error)) from error
         except UnavailableError as error:
-            advice = f"{error}; check the address, or start a cluster with `paceline serve`"
-            raise Failure(router_tls_problem(error) or advice) from error
+            advice = "check the address, or start a cluster with `paceline serve`"
+            raise Failure(router_tls_problem(error) or f"{error}; {advice}") from error
         except (PacelineError, ClientError) as error:
             raise Failure(str(error)) from error
         except KeyboardInterrupt:
@@ -97,11 +94,8 @@ def handle_cli_errors[**P, T](command: Callable[P, T]) -> Callable[P, T]:
 
 
 def router_tls_problem(error: ClientError) -> str:
-    """Explain an SDK error that is due to the router's ``ingress_tls``; otherwise return an empty string."""
-    found = _UNREACHABLE.search(str(error))
-    if found is None or not (problem := tls_problem(found[1])):
-        return ""
-    return f"{found[1]}: {problem}; check --ca-file, --cert-file and --key-file"
+    """Add a remedy to an SDK error that may be due to the router's ``ingress_tls``; else return an empty string."""
+    return f"{error}; check --ca-file, --cert-file and --key-file" if "TLS" in str(error) else ""
 
 
 def _format_os_error(error: OSError) -> str:

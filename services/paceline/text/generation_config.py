@@ -25,7 +25,7 @@ class Defaults:
 
     @classmethod
     def from_json(cls, config: Mapping[str, Any]) -> Defaults:
-        """Read what ``merge_sources`` returned. Verifiers up to 0.4.0 name no sources."""
+        """Read what ``merge_sources`` returned."""
         options = sampling_defaults(config, _MERGED_OPTIONS)
         return cls(options, tuple(config.get("stop", ())), config.get(_SOURCES_KEY, {}))
 

@@ -43,12 +43,9 @@ class Budget:
     spaces: Sequence[int]  # may precede the start marker
 
     @classmethod
-    def of(
-        cls, num_tokens: int, markers: ReasoningMarkers, vocabulary: Vocabulary, *, bare_end: bool = False
-    ) -> Budget:
-        """``bare_end`` forces only the end marker, for verifiers that are too old for the closing sentence."""
+    def of(cls, num_tokens: int, markers: ReasoningMarkers, vocabulary: Vocabulary) -> Budget:
         encode = vocabulary.encode_continuation
-        ending = markers.end if bare_end else CLOSING_SENTENCE + markers.before_end + markers.end + markers.after_end
+        ending = CLOSING_SENTENCE + markers.before_end + markers.end + markers.after_end
         closing = encode(ending + markers.next_message)
         start, end = encode(markers.start), encode(markers.end)
         spaces = {token for space in ("\n", "\n\n", " ") for token in encode(space)}

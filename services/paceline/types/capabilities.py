@@ -1,6 +1,6 @@
 """What a verifier's engine can do. Routers place requests by it."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from paceline.types.errors import Described, Unsupported, quoted
@@ -13,51 +13,32 @@ VLLM = "vllm"
 REJECTION_MODE = "verification_mode"
 RELAXED_ACCEPTANCE = "relaxed_acceptance"
 
-# Those that older verifiers would ignore. A verifier lacks them unless it declares them.
-CACHE_SALT = "cache_salt"
-INCLUDE_STOP = "include_stop_str_in_output"
-SKIP_SPECIAL_TOKENS = "skip_special_tokens"
-SPECIAL_STOPS = "stop.special_tokens"
-FORCED_IDS = "grammar.forced_token_ids"  # drafts are rolled back correctly over them
+# Those that a verifier of release 0.6.0 would ignore. A verifier lacks them unless it declares them.
 ANSWER_STOPS = "stop.answer_only"
 GRAMMAR_PREFIX = "grammar.prefix"
-DECLARED_OPTIONS = frozenset(
-    {FORCED_IDS, CACHE_SALT, INCLUDE_STOP, SKIP_SPECIAL_TOKENS, SPECIAL_STOPS, ANSWER_STOPS, GRAMMAR_PREFIX}
-)
+DECLARED_OPTIONS = frozenset({ANSWER_STOPS, GRAMMAR_PREFIX})
 
 IMAGES = "images"  # this one depends on the model, so ``VerifierInfo.supports`` decides it
 
 UP_TO_ROUNDING = "lossless up to rounding"  # the claim of a verifier without ``identical_text``
 
 
-def required_options(
-    params: SamplingParams, cache_salt: str = "", special_stops: Sequence[str] = ()
-) -> dict[str, object]:
+def required_options(params: SamplingParams) -> dict[str, object]:
     """Return the options that a request uses and that not every verifier supports, with their values."""
     options: dict[str, object] = {}
     if params.rejects:
         options[REJECTION_MODE] = "rejection"
     if params.relaxed_acceptance is not None:
         options[RELAXED_ACCEPTANCE] = params.relaxed_acceptance
-    if params.include_stop_str_in_output:
-        options[INCLUDE_STOP] = True
-    if not params.skip_special_tokens:
-        options[SKIP_SPECIAL_TOKENS] = False
-    if special_stops:
-        options[SPECIAL_STOPS] = list(special_stops)
     if params.answer_stops is not None:
         options[ANSWER_STOPS] = list(params.answer_stops.stop)
     if params.grammar is not None and params.grammar.prefix:
         options[GRAMMAR_PREFIX] = Described("continuing a structured output")
-    if cache_salt:
-        options[CACHE_SALT] = Described("a salt")
     return options
 
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """Apart from ``DECLARED_OPTIONS``, the defaults describe a verifier that is too old to declare any."""
-
     engine: str = NATIVE
     unsupported_options: frozenset[str] = frozenset()
     # The text is identical whatever the drafts, the batch and the chunking. Otherwise it is lossless up to rounding.

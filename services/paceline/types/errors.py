@@ -259,7 +259,7 @@ def draining_refusal(worker: str) -> Overloaded:
 
 
 def is_draining_refusal(error: PacelineError) -> bool:
-    """Only the text tells a draining worker from a full one, and it is older releases that drain in an upgrade."""
+    """On the wire, only the text tells a draining worker from a full one."""
     return isinstance(error, Overloaded) and _DRAINING in str(error)
 
 

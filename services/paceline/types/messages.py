@@ -327,7 +327,6 @@ class VerifyTask:
     is_update: bool = False  # that round has been started; this only brings new credit or a new feed
     round_spans: bool = False  # ``trace`` is the span of this round alone; see ``round_trace``
     max_head_drafts: int = 0  # from the verifier's head, in each credited round that has no other drafts
-    takes_columns: bool = False  # results need a prefix digest only if they end the output
     max_lookup_drafts: int = 0  # from the session's own text, after the head's drafts
 
 
@@ -353,7 +352,6 @@ class Verdict:
     drafter: str = ""  # set if the verifier drafted; otherwise see the proposal
     cached: int = 0  # prompt tokens served from the prefix cache; set with the first output
     tree_id: int = 0  # set if the drafts came from a tree
-    tree_proposer: int = 0  # their index in its ``proposers``, for a router of release 0.4.0
     proposer: Proposer = NO_PROPOSER  # of the drafts from a tree
     confidences: bytes = b""  # the tree's packed fraction for each verified token
 

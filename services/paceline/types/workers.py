@@ -77,7 +77,6 @@ class VerifierInfo:
     capabilities: Capabilities = field(default_factory=Capabilities)
     resources: ComputeResources | None = None  # None if not reported
     max_credit: int = 1  # the most rounds that it runs for one task
-    has_draft_buffers: bool = False  # it takes draft trees
     head: HeadInfo | None = None
     images: ImageSupport | None = None
     text_only_reason: str = TEXT_ONLY  # if it takes no images
@@ -138,7 +137,7 @@ class DrafterInfo:
         if self.tokenizer_fingerprint in {"", verifier.tokenizer_fingerprint}:
             return ""
         if self.vocabulary is None or verifier.vocabulary is None:
-            return "its tokenizer.json differs from the target's, and one of the workers is too old to compare tokens"
+            return "its tokenizer.json differs from the target's"
         return self.vocabulary.mismatch(verifier.vocabulary)
 
     def fits(self, verifier: VerifierInfo) -> bool:
@@ -164,9 +163,8 @@ class DraftInfo:
     max_sessions: int = 0
     max_draft_tokens: int = 0
     sampler_version: str = ""
-    fallback_drafter: str = ""  # `auto` without its model; older workers have none
+    fallback_drafter: str = ""  # `auto` without its model
     resources: ComputeResources | None = None  # None if not reported
-    takes_cache_salt: bool = False
     versions: tuple[DrafterInfo, ...] = ()  # learned ones, which come and go
 
     def version_of(self, drafter: DrafterInfo, model_ids: Iterable[str], verifier: VerifierInfo) -> DrafterInfo:

@@ -419,50 +419,6 @@ class FileChunk(_message.Message):
     last: bool
     def __init__(self, name: _Optional[str] = ..., data: _Optional[bytes] = ..., last: _Optional[bool] = ...) -> None: ...
 
-class DraftLeaf(_message.Message):
-    __slots__ = ("position", "token", "confidence")
-    POSITION_FIELD_NUMBER: _ClassVar[int]
-    TOKEN_FIELD_NUMBER: _ClassVar[int]
-    CONFIDENCE_FIELD_NUMBER: _ClassVar[int]
-    position: int
-    token: int
-    confidence: float
-    def __init__(self, position: _Optional[int] = ..., token: _Optional[int] = ..., confidence: _Optional[float] = ...) -> None: ...
-
-class DraftPaths(_message.Message):
-    __slots__ = ("drafter", "proposer_model_id", "max_draft_tokens", "tokens", "confidences")
-    DRAFTER_FIELD_NUMBER: _ClassVar[int]
-    PROPOSER_MODEL_ID_FIELD_NUMBER: _ClassVar[int]
-    MAX_DRAFT_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    TOKENS_FIELD_NUMBER: _ClassVar[int]
-    CONFIDENCES_FIELD_NUMBER: _ClassVar[int]
-    drafter: str
-    proposer_model_id: str
-    max_draft_tokens: int
-    tokens: bytes
-    confidences: bytes
-    def __init__(self, drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., max_draft_tokens: _Optional[int] = ..., tokens: _Optional[bytes] = ..., confidences: _Optional[bytes] = ...) -> None: ...
-
-class DraftTree(_message.Message):
-    __slots__ = ("session_id", "lease_epoch", "id", "position", "proposers", "row_costs", "draft_step_us", "echo_us")
-    SESSION_ID_FIELD_NUMBER: _ClassVar[int]
-    LEASE_EPOCH_FIELD_NUMBER: _ClassVar[int]
-    ID_FIELD_NUMBER: _ClassVar[int]
-    POSITION_FIELD_NUMBER: _ClassVar[int]
-    PROPOSERS_FIELD_NUMBER: _ClassVar[int]
-    ROW_COSTS_FIELD_NUMBER: _ClassVar[int]
-    DRAFT_STEP_US_FIELD_NUMBER: _ClassVar[int]
-    ECHO_US_FIELD_NUMBER: _ClassVar[int]
-    session_id: str
-    lease_epoch: int
-    id: int
-    position: int
-    proposers: _containers.RepeatedCompositeFieldContainer[DraftPaths]
-    row_costs: bytes
-    draft_step_us: int
-    echo_us: int
-    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., id: _Optional[int] = ..., position: _Optional[int] = ..., proposers: _Optional[_Iterable[_Union[DraftPaths, _Mapping]]] = ..., row_costs: _Optional[bytes] = ..., draft_step_us: _Optional[int] = ..., echo_us: _Optional[int] = ...) -> None: ...
-
 class Proposer(_message.Message):
     __slots__ = ("drafter", "model_id")
     DRAFTER_FIELD_NUMBER: _ClassVar[int]

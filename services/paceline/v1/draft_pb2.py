@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from paceline.v1 import common_pb2 as paceline_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17paceline/v1/draft.proto\x12\x0bpaceline.v1\x1a\x18paceline/v1/common.proto\"\xbd\x01\n\x12\x44rafterDescription\x12\x0c\n\x04name\x18\x01 \x01(\t\x12,\n\x05model\x18\x02 \x01(\x0b\x32\x1d.paceline.v1.ModelDescription\x12\x16\n\x0eneeds_features\x18\x03 \x01(\x08\x12\x11\n\tprojector\x18\x04 \x01(\t\x12\x15\n\rfeature_width\x18\x05 \x01(\r\x12\x14\n\x0c\x64rafts_ahead\x18\x06 \x01(\x08\x12\x13\n\x0bgrows_trees\x18\x07 \x01(\x08\"\xe9\x02\n\x10\x44raftDescription\x12\x18\n\x10protocol_version\x18\x01 \x01(\t\x12\x17\n\x0fsampler_version\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\x12)\n\x06limits\x18\x04 \x01(\x0b\x32\x19.paceline.v1.WorkerLimits\x12\x31\n\x08\x64rafters\x18\x05 \x03(\x0b\x32\x1f.paceline.v1.DrafterDescription\x12\x17\n\x0f\x64\x65\x66\x61ult_drafter\x18\x06 \x01(\t\x12\x19\n\x11preferred_drafter\x18\x07 \x01(\t\x12\x18\n\x10\x66\x61llback_drafter\x18\x08 \x01(\t\x12\x30\n\tresources\x18\t \x01(\x0b\x32\x1d.paceline.v1.ComputeResources\x12\x18\n\x10takes_cache_salt\x18\n \x01(\x08\x12\x15\n\rtakes_columns\x18\x0b \x01(\x08\"\xfc\x03\n\tDraftTask\x12!\n\x05\x66\x65nce\x18\x01 \x01(\x0b\x32\x12.paceline.v1.Fence\x12\x10\n\x08\x61ppended\x18\x02 \x03(\r\x12\x13\n\x0b\x61ppend_from\x18\x03 \x01(\r\x12\x18\n\x10max_draft_tokens\x18\x04 \x01(\r\x12(\n\x05trace\x18\x05 \x01(\x0b\x32\x19.paceline.v1.TraceContext\x12\x13\n\x0b\x64\x65\x61\x64line_us\x18\x06 \x01(\x04\x12\x10\n\x08token_us\x18\x07 \x01(\x04\x12\x0e\n\x06row_us\x18\x08 \x01(\x04\x12\x0f\n\x07rows_us\x18\t \x03(\x04\x12\x33\n\x0fproposer_limits\x18\n \x03(\x0b\x32\x1a.paceline.v1.ProposerLimit\x12\x10\n\x08\x61head_us\x18\x0b \x01(\x04\x12\x16\n\x0eused_candidate\x18\x0c \x01(\x08\x12\x12\n\nmax_leaves\x18\r \x01(\r\x12\x19\n\x11max_lookup_tokens\x18\x0e \x01(\r\x12\'\n\x04load\x18\x0f \x01(\x0b\x32\x19.paceline.v1.VerifierLoad\x12\x1b\n\x13max_streamed_tokens\x18\x10 \x01(\r\x12\x18\n\x10tree_interval_us\x18\x11 \x01(\x04\x12+\n\x04more\x18\x12 \x01(\x0b\x32\x1d.paceline.v1.DraftTaskColumns\"\xda\x01\n\x10\x44raftTaskColumns\x12)\n\x06\x66\x65nces\x18\x01 \x01(\x0b\x32\x19.paceline.v1.FenceColumns\x12\x17\n\x0f\x61ppended_counts\x18\x02 \x03(\r\x12\x10\n\x08\x61ppended\x18\x03 \x03(\r\x12\x13\n\x0b\x61ppend_from\x18\x04 \x03(\r\x12\x18\n\x10max_draft_tokens\x18\x05 \x03(\r\x12\x19\n\x11max_lookup_tokens\x18\x06 \x03(\r\x12\x10\n\x08token_us\x18\x07 \x03(\x04\x12\x14\n\x0ctraceparents\x18\x08 \x03(\t\"\xa7\x01\n\x07\x43ommits\x12\x13\n\x0bsession_ids\x18\x01 \x03(\t\x12\x14\n\x0clease_epochs\x18\x02 \x03(\x04\x12\x11\n\tpositions\x18\x03 \x03(\r\x12\x0e\n\x06\x63ounts\x18\x04 \x03(\r\x12\x0e\n\x06tokens\x18\x05 \x03(\r\x12\x10\n\x08\x65nded_us\x18\x06 \x01(\x04\x12\x0f\n\x07step_us\x18\x07 \x01(\x04\x12\x1b\n\x13\x64raft_round_trip_us\x18\x08 \x01(\x04\"m\n\x0cVerifierLoad\x12\x12\n\nbatch_size\x18\x01 \x01(\r\x12\x16\n\x0eplain_token_us\x18\x02 \x01(\x04\x12\x18\n\x10shares_processor\x18\x03 \x01(\x08\x12\x17\n\x0fprefill_wait_us\x18\x04 \x01(\x04\";\n\rProposerLimit\x12\x10\n\x08model_id\x18\x01 \x01(\t\x12\x18\n\x10max_draft_tokens\x18\x02 \x01(\r\"\x84\x01\n\nDraftBatch\x12\x11\n\trouter_id\x18\x01 \x01(\t\x12%\n\x05tasks\x18\x02 \x03(\x0b\x32\x16.paceline.v1.DraftTask\x12%\n\x07\x63ommits\x18\x03 \x03(\x0b\x32\x14.paceline.v1.Commits\x12\x15\n\rtakes_columns\x18\x04 \x01(\x08\"\xbf\x01\n\rDraftProposal\x12\x0e\n\x06tokens\x18\x01 \x03(\r\x12\x0f\n\x07\x64rafter\x18\x02 \x01(\t\x12\x19\n\x11proposer_model_id\x18\x03 \x01(\t\x12\x12\n\nconfidence\x18\x04 \x03(\x02\x12\x36\n\rdistributions\x18\x05 \x03(\x0b\x32\x1f.paceline.v1.SparseDistribution\x12&\n\x06leaves\x18\x06 \x03(\x0b\x32\x16.paceline.v1.DraftLeaf\"a\n\x0e\x44raftCandidate\x12\x0f\n\x07outcome\x18\x01 \x03(\r\x12,\n\x08proposal\x18\x02 \x01(\x0b\x32\x1a.paceline.v1.DraftProposal\x12\x10\n\x08\x64raft_us\x18\x03 \x01(\x04\"B\n\x0f\x44raftCandidates\x12/\n\ncandidates\x18\x01 \x03(\x0b\x32\x1b.paceline.v1.DraftCandidate\"\xdb\x02\n\x0b\x44raftResult\x12!\n\x05\x66\x65nce\x18\x01 \x01(\x0b\x32\x12.paceline.v1.Fence\x12.\n\x08proposal\x18\x02 \x01(\x0b\x32\x1a.paceline.v1.DraftProposalH\x00\x12%\n\x06resync\x18\x03 \x01(\x0b\x32\x13.paceline.v1.ResyncH\x00\x12\x32\n\ncandidates\x18\x05 \x01(\x0b\x32\x1c.paceline.v1.DraftCandidatesH\x00\x12#\n\x06timing\x18\x04 \x01(\x0b\x32\x13.paceline.v1.Timing\x12\x12\n\nprefill_us\x18\x06 \x01(\x04\x12\x18\n\x10prefill_deferred\x18\x07 \x01(\x08\x12\x11\n\tcontinues\x18\x08 \x01(\x08\x12-\n\x04more\x18\t \x01(\x0b\x32\x1f.paceline.v1.DraftResultColumnsB\t\n\x07outcome\"p\n\x12\x44raftResultColumns\x12)\n\x06\x66\x65nces\x18\x01 \x01(\x0b\x32\x19.paceline.v1.FenceColumns\x12/\n\tproposals\x18\x02 \x01(\x0b\x32\x1c.paceline.v1.ProposalColumns\"\xfd\x01\n\x10\x44raftBatchResult\x12)\n\x07results\x18\x01 \x03(\x0b\x32\x18.paceline.v1.DraftResult\x12\x0f\n\x07leaving\x18\x02 \x01(\x08\x12&\n\x05redis\x18\x03 \x01(\x0b\x32\x17.paceline.v1.RedisState\x12.\n\x08versions\x18\x04 \x01(\x0b\x32\x1c.paceline.v1.DrafterVersions\x12%\n\x05trees\x18\x05 \x03(\x0b\x32\x16.paceline.v1.DraftTree\x12.\n\x0ctree_columns\x18\x06 \x03(\x0b\x32\x18.paceline.v1.TreeColumns\"D\n\x0f\x44rafterVersions\x12\x31\n\x08\x64rafters\x18\x01 \x03(\x0b\x32\x1f.paceline.v1.DrafterDescription\",\n\nRedisState\x12\r\n\x05place\x18\x01 \x01(\t\x12\x0f\n\x07trouble\x18\x02 \x01(\t\"\x9d\x01\n\x0c\x46\x65\x61tureChunk\x12\x12\n\nsession_id\x18\x01 \x01(\t\x12\x13\n\x0blease_epoch\x18\x02 \x01(\x04\x12\x10\n\x08position\x18\x03 \x01(\r\x12\r\n\x05\x63ount\x18\x04 \x01(\r\x12\r\n\x05\x64type\x18\x05 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x06 \x01(\x0c\x12\x13\n\x0bincarnation\x18\x07 \x01(\t\x12\x11\n\tprojector\x18\x08 \x01(\t\"Y\n\x0b\x46\x65\x61tureWant\x12\x12\n\nsession_id\x18\x01 \x01(\t\x12\x13\n\x0blease_epoch\x18\x02 \x01(\x04\x12\x10\n\x08position\x18\x03 \x01(\r\x12\x0f\n\x07refused\x18\x04 \x01(\x08\"G\n\rFeatureCredit\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\'\n\x05wants\x18\x02 \x03(\x0b\x32\x18.paceline.v1.FeatureWant2\xa9\x03\n\x0c\x44raftService\x12G\n\x08\x44\x65scribe\x12\x1c.paceline.v1.DescribeRequest\x1a\x1d.paceline.v1.DraftDescription\x12;\n\x04Open\x12\x18.paceline.v1.SessionOpen\x1a\x19.paceline.v1.OpenResponse\x12\x44\n\x07Release\x12\x1b.paceline.v1.ReleaseRequest\x1a\x1c.paceline.v1.ReleaseResponse\x12@\n\x05\x44rain\x12\x19.paceline.v1.DrainRequest\x1a\x1a.paceline.v1.DrainResponse0\x01\x12\x44\n\x06Rounds\x12\x17.paceline.v1.DraftBatch\x1a\x1d.paceline.v1.DraftBatchResult(\x01\x30\x01\x12\x45\n\x08\x46\x65\x61tures\x12\x19.paceline.v1.FeatureChunk\x1a\x1a.paceline.v1.FeatureCredit(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17paceline/v1/draft.proto\x12\x0bpaceline.v1\x1a\x18paceline/v1/common.proto\"\xad\x01\n\x12\x44rafterDescription\x12\x0c\n\x04name\x18\x01 \x01(\t\x12,\n\x05model\x18\x02 \x01(\x0b\x32\x1d.paceline.v1.ModelDescription\x12\x16\n\x0eneeds_features\x18\x03 \x01(\x08\x12\x11\n\tprojector\x18\x04 \x01(\t\x12\x15\n\rfeature_width\x18\x05 \x01(\r\x12\x13\n\x0bgrows_trees\x18\x07 \x01(\x08J\x04\x08\x06\x10\x07\"\xd6\x02\n\x10\x44raftDescription\x12\x18\n\x10protocol_version\x18\x01 \x01(\t\x12\x17\n\x0fsampler_version\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\x12)\n\x06limits\x18\x04 \x01(\x0b\x32\x19.paceline.v1.WorkerLimits\x12\x31\n\x08\x64rafters\x18\x05 \x03(\x0b\x32\x1f.paceline.v1.DrafterDescription\x12\x19\n\x11preferred_drafter\x18\x07 \x01(\t\x12\x18\n\x10\x66\x61llback_drafter\x18\x08 \x01(\t\x12\x30\n\tresources\x18\t \x01(\x0b\x32\x1d.paceline.v1.ComputeResources\x12\x18\n\x10takes_cache_salt\x18\n \x01(\x08\x12\x15\n\rtakes_columns\x18\x0b \x01(\x08J\x04\x08\x06\x10\x07\"\xb9\x03\n\tDraftTask\x12!\n\x05\x66\x65nce\x18\x01 \x01(\x0b\x32\x12.paceline.v1.Fence\x12\x10\n\x08\x61ppended\x18\x02 \x03(\r\x12\x13\n\x0b\x61ppend_from\x18\x03 \x01(\r\x12\x18\n\x10max_draft_tokens\x18\x04 \x01(\r\x12(\n\x05trace\x18\x05 \x01(\x0b\x32\x19.paceline.v1.TraceContext\x12\x13\n\x0b\x64\x65\x61\x64line_us\x18\x06 \x01(\x04\x12\x10\n\x08token_us\x18\x07 \x01(\x04\x12\x0e\n\x06row_us\x18\x08 \x01(\x04\x12\x0f\n\x07rows_us\x18\t \x03(\x04\x12\x33\n\x0fproposer_limits\x18\n \x03(\x0b\x32\x1a.paceline.v1.ProposerLimit\x12\x19\n\x11max_lookup_tokens\x18\x0e \x01(\r\x12\'\n\x04load\x18\x0f \x01(\x0b\x32\x19.paceline.v1.VerifierLoad\x12\x18\n\x10tree_interval_us\x18\x11 \x01(\x04\x12+\n\x04more\x18\x12 \x01(\x0b\x32\x1d.paceline.v1.DraftTaskColumnsJ\x04\x08\x0b\x10\x0cJ\x04\x08\x0c\x10\rJ\x04\x08\r\x10\x0eJ\x04\x08\x10\x10\x11\"\xda\x01\n\x10\x44raftTaskColumns\x12)\n\x06\x66\x65nces\x18\x01 \x01(\x0b\x32\x19.paceline.v1.FenceColumns\x12\x17\n\x0f\x61ppended_counts\x18\x02 \x03(\r\x12\x10\n\x08\x61ppended\x18\x03 \x03(\r\x12\x13\n\x0b\x61ppend_from\x18\x04 \x03(\r\x12\x18\n\x10max_draft_tokens\x18\x05 \x03(\r\x12\x19\n\x11max_lookup_tokens\x18\x06 \x03(\r\x12\x10\n\x08token_us\x18\x07 \x03(\x04\x12\x14\n\x0ctraceparents\x18\x08 \x03(\t\"\xa7\x01\n\x07\x43ommits\x12\x13\n\x0bsession_ids\x18\x01 \x03(\t\x12\x14\n\x0clease_epochs\x18\x02 \x03(\x04\x12\x11\n\tpositions\x18\x03 \x03(\r\x12\x0e\n\x06\x63ounts\x18\x04 \x03(\r\x12\x0e\n\x06tokens\x18\x05 \x03(\r\x12\x10\n\x08\x65nded_us\x18\x06 \x01(\x04\x12\x0f\n\x07step_us\x18\x07 \x01(\x04\x12\x1b\n\x13\x64raft_round_trip_us\x18\x08 \x01(\x04\"m\n\x0cVerifierLoad\x12\x12\n\nbatch_size\x18\x01 \x01(\r\x12\x16\n\x0eplain_token_us\x18\x02 \x01(\x04\x12\x18\n\x10shares_processor\x18\x03 \x01(\x08\x12\x17\n\x0fprefill_wait_us\x18\x04 \x01(\x04\";\n\rProposerLimit\x12\x10\n\x08model_id\x18\x01 \x01(\t\x12\x18\n\x10max_draft_tokens\x18\x02 \x01(\r\"\x84\x01\n\nDraftBatch\x12\x11\n\trouter_id\x18\x01 \x01(\t\x12%\n\x05tasks\x18\x02 \x03(\x0b\x32\x16.paceline.v1.DraftTask\x12%\n\x07\x63ommits\x18\x03 \x03(\x0b\x32\x14.paceline.v1.Commits\x12\x15\n\rtakes_columns\x18\x04 \x01(\x08\"\x9d\x01\n\rDraftProposal\x12\x0e\n\x06tokens\x18\x01 \x03(\r\x12\x0f\n\x07\x64rafter\x18\x02 \x01(\t\x12\x19\n\x11proposer_model_id\x18\x03 \x01(\t\x12\x12\n\nconfidence\x18\x04 \x03(\x02\x12\x36\n\rdistributions\x18\x05 \x03(\x0b\x32\x1f.paceline.v1.SparseDistributionJ\x04\x08\x06\x10\x07\"\xa0\x02\n\x0b\x44raftResult\x12!\n\x05\x66\x65nce\x18\x01 \x01(\x0b\x32\x12.paceline.v1.Fence\x12.\n\x08proposal\x18\x02 \x01(\x0b\x32\x1a.paceline.v1.DraftProposalH\x00\x12%\n\x06resync\x18\x03 \x01(\x0b\x32\x13.paceline.v1.ResyncH\x00\x12#\n\x06timing\x18\x04 \x01(\x0b\x32\x13.paceline.v1.Timing\x12\x12\n\nprefill_us\x18\x06 \x01(\x04\x12\x18\n\x10prefill_deferred\x18\x07 \x01(\x08\x12-\n\x04more\x18\t \x01(\x0b\x32\x1f.paceline.v1.DraftResultColumnsB\t\n\x07outcomeJ\x04\x08\x05\x10\x06J\x04\x08\x08\x10\t\"p\n\x12\x44raftResultColumns\x12)\n\x06\x66\x65nces\x18\x01 \x01(\x0b\x32\x19.paceline.v1.FenceColumns\x12/\n\tproposals\x18\x02 \x01(\x0b\x32\x1c.paceline.v1.ProposalColumns\"\xdc\x01\n\x10\x44raftBatchResult\x12)\n\x07results\x18\x01 \x03(\x0b\x32\x18.paceline.v1.DraftResult\x12\x0f\n\x07leaving\x18\x02 \x01(\x08\x12&\n\x05redis\x18\x03 \x01(\x0b\x32\x17.paceline.v1.RedisState\x12.\n\x08versions\x18\x04 \x01(\x0b\x32\x1c.paceline.v1.DrafterVersions\x12.\n\x0ctree_columns\x18\x06 \x03(\x0b\x32\x18.paceline.v1.TreeColumnsJ\x04\x08\x05\x10\x06\"D\n\x0f\x44rafterVersions\x12\x31\n\x08\x64rafters\x18\x01 \x03(\x0b\x32\x1f.paceline.v1.DrafterDescription\",\n\nRedisState\x12\r\n\x05place\x18\x01 \x01(\t\x12\x0f\n\x07trouble\x18\x02 \x01(\t\"\x9d\x01\n\x0c\x46\x65\x61tureChunk\x12\x12\n\nsession_id\x18\x01 \x01(\t\x12\x13\n\x0blease_epoch\x18\x02 \x01(\x04\x12\x10\n\x08position\x18\x03 \x01(\r\x12\r\n\x05\x63ount\x18\x04 \x01(\r\x12\r\n\x05\x64type\x18\x05 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x06 \x01(\x0c\x12\x13\n\x0bincarnation\x18\x07 \x01(\t\x12\x11\n\tprojector\x18\x08 \x01(\t\"Y\n\x0b\x46\x65\x61tureWant\x12\x12\n\nsession_id\x18\x01 \x01(\t\x12\x13\n\x0blease_epoch\x18\x02 \x01(\x04\x12\x10\n\x08position\x18\x03 \x01(\r\x12\x0f\n\x07refused\x18\x04 \x01(\x08\"G\n\rFeatureCredit\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\'\n\x05wants\x18\x02 \x03(\x0b\x32\x18.paceline.v1.FeatureWant2\xa9\x03\n\x0c\x44raftService\x12G\n\x08\x44\x65scribe\x12\x1c.paceline.v1.DescribeRequest\x1a\x1d.paceline.v1.DraftDescription\x12;\n\x04Open\x12\x18.paceline.v1.SessionOpen\x1a\x19.paceline.v1.OpenResponse\x12\x44\n\x07Release\x12\x1b.paceline.v1.ReleaseRequest\x1a\x1c.paceline.v1.ReleaseResponse\x12@\n\x05\x44rain\x12\x19.paceline.v1.DrainRequest\x1a\x1a.paceline.v1.DrainResponse0\x01\x12\x44\n\x06Rounds\x12\x17.paceline.v1.DraftBatch\x1a\x1d.paceline.v1.DraftBatchResult(\x01\x30\x01\x12\x45\n\x08\x46\x65\x61tures\x12\x19.paceline.v1.FeatureChunk\x1a\x1a.paceline.v1.FeatureCredit(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,43 +33,39 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'paceline.v1.draft_pb2', _gl
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_DRAFTERDESCRIPTION']._serialized_start=67
-  _globals['_DRAFTERDESCRIPTION']._serialized_end=256
-  _globals['_DRAFTDESCRIPTION']._serialized_start=259
-  _globals['_DRAFTDESCRIPTION']._serialized_end=620
-  _globals['_DRAFTTASK']._serialized_start=623
-  _globals['_DRAFTTASK']._serialized_end=1131
-  _globals['_DRAFTTASKCOLUMNS']._serialized_start=1134
-  _globals['_DRAFTTASKCOLUMNS']._serialized_end=1352
-  _globals['_COMMITS']._serialized_start=1355
-  _globals['_COMMITS']._serialized_end=1522
-  _globals['_VERIFIERLOAD']._serialized_start=1524
-  _globals['_VERIFIERLOAD']._serialized_end=1633
-  _globals['_PROPOSERLIMIT']._serialized_start=1635
-  _globals['_PROPOSERLIMIT']._serialized_end=1694
-  _globals['_DRAFTBATCH']._serialized_start=1697
-  _globals['_DRAFTBATCH']._serialized_end=1829
-  _globals['_DRAFTPROPOSAL']._serialized_start=1832
-  _globals['_DRAFTPROPOSAL']._serialized_end=2023
-  _globals['_DRAFTCANDIDATE']._serialized_start=2025
-  _globals['_DRAFTCANDIDATE']._serialized_end=2122
-  _globals['_DRAFTCANDIDATES']._serialized_start=2124
-  _globals['_DRAFTCANDIDATES']._serialized_end=2190
-  _globals['_DRAFTRESULT']._serialized_start=2193
-  _globals['_DRAFTRESULT']._serialized_end=2540
-  _globals['_DRAFTRESULTCOLUMNS']._serialized_start=2542
-  _globals['_DRAFTRESULTCOLUMNS']._serialized_end=2654
-  _globals['_DRAFTBATCHRESULT']._serialized_start=2657
-  _globals['_DRAFTBATCHRESULT']._serialized_end=2910
-  _globals['_DRAFTERVERSIONS']._serialized_start=2912
-  _globals['_DRAFTERVERSIONS']._serialized_end=2980
-  _globals['_REDISSTATE']._serialized_start=2982
-  _globals['_REDISSTATE']._serialized_end=3026
-  _globals['_FEATURECHUNK']._serialized_start=3029
-  _globals['_FEATURECHUNK']._serialized_end=3186
-  _globals['_FEATUREWANT']._serialized_start=3188
-  _globals['_FEATUREWANT']._serialized_end=3277
-  _globals['_FEATURECREDIT']._serialized_start=3279
-  _globals['_FEATURECREDIT']._serialized_end=3350
-  _globals['_DRAFTSERVICE']._serialized_start=3353
-  _globals['_DRAFTSERVICE']._serialized_end=3778
+  _globals['_DRAFTERDESCRIPTION']._serialized_end=240
+  _globals['_DRAFTDESCRIPTION']._serialized_start=243
+  _globals['_DRAFTDESCRIPTION']._serialized_end=585
+  _globals['_DRAFTTASK']._serialized_start=588
+  _globals['_DRAFTTASK']._serialized_end=1029
+  _globals['_DRAFTTASKCOLUMNS']._serialized_start=1032
+  _globals['_DRAFTTASKCOLUMNS']._serialized_end=1250
+  _globals['_COMMITS']._serialized_start=1253
+  _globals['_COMMITS']._serialized_end=1420
+  _globals['_VERIFIERLOAD']._serialized_start=1422
+  _globals['_VERIFIERLOAD']._serialized_end=1531
+  _globals['_PROPOSERLIMIT']._serialized_start=1533
+  _globals['_PROPOSERLIMIT']._serialized_end=1592
+  _globals['_DRAFTBATCH']._serialized_start=1595
+  _globals['_DRAFTBATCH']._serialized_end=1727
+  _globals['_DRAFTPROPOSAL']._serialized_start=1730
+  _globals['_DRAFTPROPOSAL']._serialized_end=1887
+  _globals['_DRAFTRESULT']._serialized_start=1890
+  _globals['_DRAFTRESULT']._serialized_end=2178
+  _globals['_DRAFTRESULTCOLUMNS']._serialized_start=2180
+  _globals['_DRAFTRESULTCOLUMNS']._serialized_end=2292
+  _globals['_DRAFTBATCHRESULT']._serialized_start=2295
+  _globals['_DRAFTBATCHRESULT']._serialized_end=2515
+  _globals['_DRAFTERVERSIONS']._serialized_start=2517
+  _globals['_DRAFTERVERSIONS']._serialized_end=2585
+  _globals['_REDISSTATE']._serialized_start=2587
+  _globals['_REDISSTATE']._serialized_end=2631
+  _globals['_FEATURECHUNK']._serialized_start=2634
+  _globals['_FEATURECHUNK']._serialized_end=2791
+  _globals['_FEATUREWANT']._serialized_start=2793
+  _globals['_FEATUREWANT']._serialized_end=2882
+  _globals['_FEATURECREDIT']._serialized_start=2884
+  _globals['_FEATURECREDIT']._serialized_end=2955
+  _globals['_DRAFTSERVICE']._serialized_start=2958
+  _globals['_DRAFTSERVICE']._serialized_end=3383
 # @@protoc_insertion_point(module_scope)

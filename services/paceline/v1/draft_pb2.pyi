@@ -8,31 +8,28 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class DrafterDescription(_message.Message):
-    __slots__ = ("name", "model", "needs_features", "projector", "feature_width", "drafts_ahead", "grows_trees")
+    __slots__ = ("name", "model", "needs_features", "projector", "feature_width", "grows_trees")
     NAME_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     NEEDS_FEATURES_FIELD_NUMBER: _ClassVar[int]
     PROJECTOR_FIELD_NUMBER: _ClassVar[int]
     FEATURE_WIDTH_FIELD_NUMBER: _ClassVar[int]
-    DRAFTS_AHEAD_FIELD_NUMBER: _ClassVar[int]
     GROWS_TREES_FIELD_NUMBER: _ClassVar[int]
     name: str
     model: _common_pb2.ModelDescription
     needs_features: bool
     projector: str
     feature_width: int
-    drafts_ahead: bool
     grows_trees: bool
-    def __init__(self, name: _Optional[str] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., needs_features: _Optional[bool] = ..., projector: _Optional[str] = ..., feature_width: _Optional[int] = ..., drafts_ahead: _Optional[bool] = ..., grows_trees: _Optional[bool] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., needs_features: _Optional[bool] = ..., projector: _Optional[str] = ..., feature_width: _Optional[int] = ..., grows_trees: _Optional[bool] = ...) -> None: ...
 
 class DraftDescription(_message.Message):
-    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "drafters", "default_drafter", "preferred_drafter", "fallback_drafter", "resources", "takes_cache_salt", "takes_columns")
+    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "drafters", "preferred_drafter", "fallback_drafter", "resources", "takes_cache_salt", "takes_columns")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLER_VERSION_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
     DRAFTERS_FIELD_NUMBER: _ClassVar[int]
-    DEFAULT_DRAFTER_FIELD_NUMBER: _ClassVar[int]
     PREFERRED_DRAFTER_FIELD_NUMBER: _ClassVar[int]
     FALLBACK_DRAFTER_FIELD_NUMBER: _ClassVar[int]
     RESOURCES_FIELD_NUMBER: _ClassVar[int]
@@ -43,16 +40,15 @@ class DraftDescription(_message.Message):
     incarnation: str
     limits: _common_pb2.WorkerLimits
     drafters: _containers.RepeatedCompositeFieldContainer[DrafterDescription]
-    default_drafter: str
     preferred_drafter: str
     fallback_drafter: str
     resources: _common_pb2.ComputeResources
     takes_cache_salt: bool
     takes_columns: bool
-    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., default_drafter: _Optional[str] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., takes_cache_salt: _Optional[bool] = ..., takes_columns: _Optional[bool] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., takes_cache_salt: _Optional[bool] = ..., takes_columns: _Optional[bool] = ...) -> None: ...
 
 class DraftTask(_message.Message):
-    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "ahead_us", "used_candidate", "max_leaves", "max_lookup_tokens", "load", "max_streamed_tokens", "tree_interval_us", "more")
+    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "max_lookup_tokens", "load", "tree_interval_us", "more")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     APPENDED_FIELD_NUMBER: _ClassVar[int]
     APPEND_FROM_FIELD_NUMBER: _ClassVar[int]
@@ -63,12 +59,8 @@ class DraftTask(_message.Message):
     ROW_US_FIELD_NUMBER: _ClassVar[int]
     ROWS_US_FIELD_NUMBER: _ClassVar[int]
     PROPOSER_LIMITS_FIELD_NUMBER: _ClassVar[int]
-    AHEAD_US_FIELD_NUMBER: _ClassVar[int]
-    USED_CANDIDATE_FIELD_NUMBER: _ClassVar[int]
-    MAX_LEAVES_FIELD_NUMBER: _ClassVar[int]
     MAX_LOOKUP_TOKENS_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
-    MAX_STREAMED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     TREE_INTERVAL_US_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
@@ -81,15 +73,11 @@ class DraftTask(_message.Message):
     row_us: int
     rows_us: _containers.RepeatedScalarFieldContainer[int]
     proposer_limits: _containers.RepeatedCompositeFieldContainer[ProposerLimit]
-    ahead_us: int
-    used_candidate: bool
-    max_leaves: int
     max_lookup_tokens: int
     load: VerifierLoad
-    max_streamed_tokens: int
     tree_interval_us: int
     more: DraftTaskColumns
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ..., ahead_us: _Optional[int] = ..., used_candidate: _Optional[bool] = ..., max_leaves: _Optional[int] = ..., max_lookup_tokens: _Optional[int] = ..., load: _Optional[_Union[VerifierLoad, _Mapping]] = ..., max_streamed_tokens: _Optional[int] = ..., tree_interval_us: _Optional[int] = ..., more: _Optional[_Union[DraftTaskColumns, _Mapping]] = ...) -> None: ...
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ..., max_lookup_tokens: _Optional[int] = ..., load: _Optional[_Union[VerifierLoad, _Mapping]] = ..., tree_interval_us: _Optional[int] = ..., more: _Optional[_Union[DraftTaskColumns, _Mapping]] = ...) -> None: ...
 
 class DraftTaskColumns(_message.Message):
     __slots__ = ("fences", "appended_counts", "appended", "append_from", "max_draft_tokens", "max_lookup_tokens", "token_us", "traceparents")
@@ -164,58 +152,36 @@ class DraftBatch(_message.Message):
     def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[DraftTask, _Mapping]]] = ..., commits: _Optional[_Iterable[_Union[Commits, _Mapping]]] = ..., takes_columns: _Optional[bool] = ...) -> None: ...
 
 class DraftProposal(_message.Message):
-    __slots__ = ("tokens", "drafter", "proposer_model_id", "confidence", "distributions", "leaves")
+    __slots__ = ("tokens", "drafter", "proposer_model_id", "confidence", "distributions")
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     DRAFTER_FIELD_NUMBER: _ClassVar[int]
     PROPOSER_MODEL_ID_FIELD_NUMBER: _ClassVar[int]
     CONFIDENCE_FIELD_NUMBER: _ClassVar[int]
     DISTRIBUTIONS_FIELD_NUMBER: _ClassVar[int]
-    LEAVES_FIELD_NUMBER: _ClassVar[int]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     drafter: str
     proposer_model_id: str
     confidence: _containers.RepeatedScalarFieldContainer[float]
     distributions: _containers.RepeatedCompositeFieldContainer[_common_pb2.SparseDistribution]
-    leaves: _containers.RepeatedCompositeFieldContainer[_common_pb2.DraftLeaf]
-    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., confidence: _Optional[_Iterable[float]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ...) -> None: ...
-
-class DraftCandidate(_message.Message):
-    __slots__ = ("outcome", "proposal", "draft_us")
-    OUTCOME_FIELD_NUMBER: _ClassVar[int]
-    PROPOSAL_FIELD_NUMBER: _ClassVar[int]
-    DRAFT_US_FIELD_NUMBER: _ClassVar[int]
-    outcome: _containers.RepeatedScalarFieldContainer[int]
-    proposal: DraftProposal
-    draft_us: int
-    def __init__(self, outcome: _Optional[_Iterable[int]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., draft_us: _Optional[int] = ...) -> None: ...
-
-class DraftCandidates(_message.Message):
-    __slots__ = ("candidates",)
-    CANDIDATES_FIELD_NUMBER: _ClassVar[int]
-    candidates: _containers.RepeatedCompositeFieldContainer[DraftCandidate]
-    def __init__(self, candidates: _Optional[_Iterable[_Union[DraftCandidate, _Mapping]]] = ...) -> None: ...
+    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., confidence: _Optional[_Iterable[float]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ...) -> None: ...
 
 class DraftResult(_message.Message):
-    __slots__ = ("fence", "proposal", "resync", "candidates", "timing", "prefill_us", "prefill_deferred", "continues", "more")
+    __slots__ = ("fence", "proposal", "resync", "timing", "prefill_us", "prefill_deferred", "more")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     PROPOSAL_FIELD_NUMBER: _ClassVar[int]
     RESYNC_FIELD_NUMBER: _ClassVar[int]
-    CANDIDATES_FIELD_NUMBER: _ClassVar[int]
     TIMING_FIELD_NUMBER: _ClassVar[int]
     PREFILL_US_FIELD_NUMBER: _ClassVar[int]
     PREFILL_DEFERRED_FIELD_NUMBER: _ClassVar[int]
-    CONTINUES_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     proposal: DraftProposal
     resync: _common_pb2.Resync
-    candidates: DraftCandidates
     timing: _common_pb2.Timing
     prefill_us: int
     prefill_deferred: bool
-    continues: bool
     more: DraftResultColumns
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., resync: _Optional[_Union[_common_pb2.Resync, _Mapping]] = ..., candidates: _Optional[_Union[DraftCandidates, _Mapping]] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ..., prefill_us: _Optional[int] = ..., prefill_deferred: _Optional[bool] = ..., continues: _Optional[bool] = ..., more: _Optional[_Union[DraftResultColumns, _Mapping]] = ...) -> None: ...
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., resync: _Optional[_Union[_common_pb2.Resync, _Mapping]] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ..., prefill_us: _Optional[int] = ..., prefill_deferred: _Optional[bool] = ..., more: _Optional[_Union[DraftResultColumns, _Mapping]] = ...) -> None: ...
 
 class DraftResultColumns(_message.Message):
     __slots__ = ("fences", "proposals")
@@ -226,20 +192,18 @@ class DraftResultColumns(_message.Message):
     def __init__(self, fences: _Optional[_Union[_common_pb2.FenceColumns, _Mapping]] = ..., proposals: _Optional[_Union[_common_pb2.ProposalColumns, _Mapping]] = ...) -> None: ...
 
 class DraftBatchResult(_message.Message):
-    __slots__ = ("results", "leaving", "redis", "versions", "trees", "tree_columns")
+    __slots__ = ("results", "leaving", "redis", "versions", "tree_columns")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
     REDIS_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
-    TREES_FIELD_NUMBER: _ClassVar[int]
     TREE_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[DraftResult]
     leaving: bool
     redis: RedisState
     versions: DrafterVersions
-    trees: _containers.RepeatedCompositeFieldContainer[_common_pb2.DraftTree]
     tree_columns: _containers.RepeatedCompositeFieldContainer[_common_pb2.TreeColumns]
-    def __init__(self, results: _Optional[_Iterable[_Union[DraftResult, _Mapping]]] = ..., leaving: _Optional[bool] = ..., redis: _Optional[_Union[RedisState, _Mapping]] = ..., versions: _Optional[_Union[DrafterVersions, _Mapping]] = ..., trees: _Optional[_Iterable[_Union[_common_pb2.DraftTree, _Mapping]]] = ..., tree_columns: _Optional[_Iterable[_Union[_common_pb2.TreeColumns, _Mapping]]] = ...) -> None: ...
+    def __init__(self, results: _Optional[_Iterable[_Union[DraftResult, _Mapping]]] = ..., leaving: _Optional[bool] = ..., redis: _Optional[_Union[RedisState, _Mapping]] = ..., versions: _Optional[_Union[DrafterVersions, _Mapping]] = ..., tree_columns: _Optional[_Iterable[_Union[_common_pb2.TreeColumns, _Mapping]]] = ...) -> None: ...
 
 class DrafterVersions(_message.Message):
     __slots__ = ("drafters",)

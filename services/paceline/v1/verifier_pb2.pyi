@@ -143,20 +143,18 @@ class HeadDescription(_message.Message):
     def __init__(self, model_id: _Optional[str] = ..., fingerprint: _Optional[str] = ...) -> None: ...
 
 class Capabilities(_message.Message):
-    __slots__ = ("engine", "unsupported_options", "identical_text", "drafts_in_prefill", "tree_drafts", "declared_options")
+    __slots__ = ("engine", "unsupported_options", "identical_text", "drafts_in_prefill", "declared_options")
     ENGINE_FIELD_NUMBER: _ClassVar[int]
     UNSUPPORTED_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     IDENTICAL_TEXT_FIELD_NUMBER: _ClassVar[int]
     DRAFTS_IN_PREFILL_FIELD_NUMBER: _ClassVar[int]
-    TREE_DRAFTS_FIELD_NUMBER: _ClassVar[int]
     DECLARED_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     engine: str
     unsupported_options: _containers.RepeatedScalarFieldContainer[str]
     identical_text: bool
     drafts_in_prefill: bool
-    tree_drafts: bool
     declared_options: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, engine: _Optional[str] = ..., unsupported_options: _Optional[_Iterable[str]] = ..., identical_text: _Optional[bool] = ..., drafts_in_prefill: _Optional[bool] = ..., tree_drafts: _Optional[bool] = ..., declared_options: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, engine: _Optional[str] = ..., unsupported_options: _Optional[_Iterable[str]] = ..., identical_text: _Optional[bool] = ..., drafts_in_prefill: _Optional[bool] = ..., declared_options: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class FeatureFeed(_message.Message):
     __slots__ = ("address", "incarnation", "lease_epoch", "projector")
@@ -171,7 +169,7 @@ class FeatureFeed(_message.Message):
     def __init__(self, address: _Optional[str] = ..., incarnation: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., projector: _Optional[str] = ...) -> None: ...
 
 class VerifyTask(_message.Message):
-    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence", "leaves", "credit", "is_update", "round_spans", "max_merged_rounds", "max_head_drafts", "takes_columns", "more", "max_lookup_drafts")
+    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence", "credit", "is_update", "round_spans", "max_head_drafts", "takes_columns", "more", "max_lookup_drafts")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     DRAFT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     DRAFTER_FIELD_NUMBER: _ClassVar[int]
@@ -181,11 +179,9 @@ class VerifyTask(_message.Message):
     FEED_FIELD_NUMBER: _ClassVar[int]
     FEATURES_LATER_FIELD_NUMBER: _ClassVar[int]
     CONFIDENCE_FIELD_NUMBER: _ClassVar[int]
-    LEAVES_FIELD_NUMBER: _ClassVar[int]
     CREDIT_FIELD_NUMBER: _ClassVar[int]
     IS_UPDATE_FIELD_NUMBER: _ClassVar[int]
     ROUND_SPANS_FIELD_NUMBER: _ClassVar[int]
-    MAX_MERGED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     MAX_HEAD_DRAFTS_FIELD_NUMBER: _ClassVar[int]
     TAKES_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
@@ -199,16 +195,14 @@ class VerifyTask(_message.Message):
     feed: FeatureFeed
     features_later: bool
     confidence: _containers.RepeatedScalarFieldContainer[float]
-    leaves: _containers.RepeatedCompositeFieldContainer[_common_pb2.DraftLeaf]
     credit: int
     is_update: bool
     round_spans: bool
-    max_merged_rounds: int
     max_head_drafts: int
     takes_columns: bool
     more: VerifyTaskColumns
     max_lookup_drafts: int
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ..., credit: _Optional[int] = ..., is_update: _Optional[bool] = ..., round_spans: _Optional[bool] = ..., max_merged_rounds: _Optional[int] = ..., max_head_drafts: _Optional[int] = ..., takes_columns: _Optional[bool] = ..., more: _Optional[_Union[VerifyTaskColumns, _Mapping]] = ..., max_lookup_drafts: _Optional[int] = ...) -> None: ...
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., credit: _Optional[int] = ..., is_update: _Optional[bool] = ..., round_spans: _Optional[bool] = ..., max_head_drafts: _Optional[int] = ..., takes_columns: _Optional[bool] = ..., more: _Optional[_Union[VerifyTaskColumns, _Mapping]] = ..., max_lookup_drafts: _Optional[int] = ...) -> None: ...
 
 class VerifyTaskColumns(_message.Message):
     __slots__ = ("fences", "proposals", "traceparents")
@@ -221,21 +215,19 @@ class VerifyTaskColumns(_message.Message):
     def __init__(self, fences: _Optional[_Union[_common_pb2.FenceColumns, _Mapping]] = ..., proposals: _Optional[_Union[_common_pb2.ProposalColumns, _Mapping]] = ..., traceparents: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class VerifyBatch(_message.Message):
-    __slots__ = ("router_id", "tasks", "trees", "tree_columns", "step_interval_us")
+    __slots__ = ("router_id", "tasks", "tree_columns", "step_interval_us")
     ROUTER_ID_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
-    TREES_FIELD_NUMBER: _ClassVar[int]
     TREE_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     STEP_INTERVAL_US_FIELD_NUMBER: _ClassVar[int]
     router_id: str
     tasks: _containers.RepeatedCompositeFieldContainer[VerifyTask]
-    trees: _containers.RepeatedCompositeFieldContainer[_common_pb2.DraftTree]
     tree_columns: _containers.RepeatedCompositeFieldContainer[_common_pb2.TreeColumns]
     step_interval_us: int
-    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[VerifyTask, _Mapping]]] = ..., trees: _Optional[_Iterable[_Union[_common_pb2.DraftTree, _Mapping]]] = ..., tree_columns: _Optional[_Iterable[_Union[_common_pb2.TreeColumns, _Mapping]]] = ..., step_interval_us: _Optional[int] = ...) -> None: ...
+    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[VerifyTask, _Mapping]]] = ..., tree_columns: _Optional[_Iterable[_Union[_common_pb2.TreeColumns, _Mapping]]] = ..., step_interval_us: _Optional[int] = ...) -> None: ...
 
 class Verdict(_message.Message):
-    __slots__ = ("tokens", "sources", "verify_len", "accepted", "text", "finish", "verifier_model_id", "logprobs", "prompt_logprobs", "lossy", "drafter", "cached", "verified_leaves", "tree_id", "tree_proposer", "proposer", "confidences")
+    __slots__ = ("tokens", "sources", "verify_len", "accepted", "text", "finish", "verifier_model_id", "logprobs", "prompt_logprobs", "lossy", "drafter", "cached", "tree_id", "proposer", "confidences")
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
     VERIFY_LEN_FIELD_NUMBER: _ClassVar[int]
@@ -248,9 +240,7 @@ class Verdict(_message.Message):
     LOSSY_FIELD_NUMBER: _ClassVar[int]
     DRAFTER_FIELD_NUMBER: _ClassVar[int]
     CACHED_FIELD_NUMBER: _ClassVar[int]
-    VERIFIED_LEAVES_FIELD_NUMBER: _ClassVar[int]
     TREE_ID_FIELD_NUMBER: _ClassVar[int]
-    TREE_PROPOSER_FIELD_NUMBER: _ClassVar[int]
     PROPOSER_FIELD_NUMBER: _ClassVar[int]
     CONFIDENCES_FIELD_NUMBER: _ClassVar[int]
     tokens: _containers.RepeatedScalarFieldContainer[int]
@@ -265,12 +255,10 @@ class Verdict(_message.Message):
     lossy: bool
     drafter: str
     cached: int
-    verified_leaves: int
     tree_id: int
-    tree_proposer: int
     proposer: _common_pb2.Proposer
     confidences: bytes
-    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., sources: _Optional[_Iterable[_Union[_common_pb2.TokenSource, str]]] = ..., verify_len: _Optional[int] = ..., accepted: _Optional[int] = ..., text: _Optional[str] = ..., finish: _Optional[_Union[_common_pb2.Finish, _Mapping]] = ..., verifier_model_id: _Optional[str] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., prompt_logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., lossy: _Optional[bool] = ..., drafter: _Optional[str] = ..., cached: _Optional[int] = ..., verified_leaves: _Optional[int] = ..., tree_id: _Optional[int] = ..., tree_proposer: _Optional[int] = ..., proposer: _Optional[_Union[_common_pb2.Proposer, _Mapping]] = ..., confidences: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., sources: _Optional[_Iterable[_Union[_common_pb2.TokenSource, str]]] = ..., verify_len: _Optional[int] = ..., accepted: _Optional[int] = ..., text: _Optional[str] = ..., finish: _Optional[_Union[_common_pb2.Finish, _Mapping]] = ..., verifier_model_id: _Optional[str] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., prompt_logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., lossy: _Optional[bool] = ..., drafter: _Optional[str] = ..., cached: _Optional[int] = ..., tree_id: _Optional[int] = ..., proposer: _Optional[_Union[_common_pb2.Proposer, _Mapping]] = ..., confidences: _Optional[bytes] = ...) -> None: ...
 
 class VerifyResult(_message.Message):
     __slots__ = ("fence", "verdict", "resync", "timing", "continues")
@@ -323,30 +311,6 @@ class VerdictColumns(_message.Message):
     proposers: _containers.RepeatedCompositeFieldContainer[_common_pb2.Proposer]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, incarnation: _Optional[str] = ..., verifier_model_id: _Optional[str] = ..., session_ids: _Optional[_Iterable[str]] = ..., lease_epochs: _Optional[_Iterable[int]] = ..., round_ids: _Optional[_Iterable[int]] = ..., base_lens: _Optional[_Iterable[int]] = ..., verify_lens: _Optional[_Iterable[int]] = ..., accepted: _Optional[_Iterable[int]] = ..., texts: _Optional[_Iterable[str]] = ..., drafters: _Optional[_Iterable[str]] = ..., tree_ids: _Optional[_Iterable[int]] = ..., confidences: _Optional[_Iterable[bytes]] = ..., residence_us: _Optional[_Iterable[int]] = ..., continues: _Optional[_Iterable[bool]] = ..., proposer_indices: _Optional[_Iterable[int]] = ..., proposers: _Optional[_Iterable[_Union[_common_pb2.Proposer, _Mapping]]] = ..., tokens: _Optional[_Iterable[int]] = ...) -> None: ...
-
-class PlainResults(_message.Message):
-    __slots__ = ("incarnation", "verifier_model_id", "timing", "session_ids", "lease_epochs", "round_ids", "base_lens", "prefix_digests", "tokens", "texts")
-    INCARNATION_FIELD_NUMBER: _ClassVar[int]
-    VERIFIER_MODEL_ID_FIELD_NUMBER: _ClassVar[int]
-    TIMING_FIELD_NUMBER: _ClassVar[int]
-    SESSION_IDS_FIELD_NUMBER: _ClassVar[int]
-    LEASE_EPOCHS_FIELD_NUMBER: _ClassVar[int]
-    ROUND_IDS_FIELD_NUMBER: _ClassVar[int]
-    BASE_LENS_FIELD_NUMBER: _ClassVar[int]
-    PREFIX_DIGESTS_FIELD_NUMBER: _ClassVar[int]
-    TOKENS_FIELD_NUMBER: _ClassVar[int]
-    TEXTS_FIELD_NUMBER: _ClassVar[int]
-    incarnation: str
-    verifier_model_id: str
-    timing: _common_pb2.Timing
-    session_ids: _containers.RepeatedScalarFieldContainer[str]
-    lease_epochs: _containers.RepeatedScalarFieldContainer[int]
-    round_ids: _containers.RepeatedScalarFieldContainer[int]
-    base_lens: _containers.RepeatedScalarFieldContainer[int]
-    prefix_digests: _containers.RepeatedScalarFieldContainer[bytes]
-    tokens: _containers.RepeatedScalarFieldContainer[int]
-    texts: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, incarnation: _Optional[str] = ..., verifier_model_id: _Optional[str] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ..., session_ids: _Optional[_Iterable[str]] = ..., lease_epochs: _Optional[_Iterable[int]] = ..., round_ids: _Optional[_Iterable[int]] = ..., base_lens: _Optional[_Iterable[int]] = ..., prefix_digests: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., texts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StepReport(_message.Message):
     __slots__ = ("step_id", "sessions", "tokens", "duration_us", "waiting", "preemptions", "recomputed_tokens", "cost_curve", "ended_us", "draft_round_trip_us")
@@ -420,13 +384,12 @@ class CacheUsage(_message.Message):
     def __init__(self, capacities: _Optional[_Iterable[_Union[TierCapacity, _Mapping]]] = ..., prompt_tokens: _Optional[_Mapping[str, int]] = ..., redis_read_cost: _Optional[float] = ...) -> None: ...
 
 class VerifyBatchResult(_message.Message):
-    __slots__ = ("results", "step", "heartbeat", "leaving", "cache", "plain", "later_steps", "verdicts", "cache_usage", "sent_us")
+    __slots__ = ("results", "step", "heartbeat", "leaving", "cache", "later_steps", "verdicts", "cache_usage", "sent_us")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
     CACHE_FIELD_NUMBER: _ClassVar[int]
-    PLAIN_FIELD_NUMBER: _ClassVar[int]
     LATER_STEPS_FIELD_NUMBER: _ClassVar[int]
     VERDICTS_FIELD_NUMBER: _ClassVar[int]
     CACHE_USAGE_FIELD_NUMBER: _ClassVar[int]
@@ -436,9 +399,8 @@ class VerifyBatchResult(_message.Message):
     heartbeat: Heartbeat
     leaving: bool
     cache: _containers.RepeatedCompositeFieldContainer[CacheTier]
-    plain: PlainResults
     later_steps: _containers.RepeatedCompositeFieldContainer[VerifyBatchResult]
     verdicts: VerdictColumns
     cache_usage: CacheUsage
     sent_us: int
-    def __init__(self, results: _Optional[_Iterable[_Union[VerifyResult, _Mapping]]] = ..., step: _Optional[_Union[StepReport, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leaving: _Optional[bool] = ..., cache: _Optional[_Iterable[_Union[CacheTier, _Mapping]]] = ..., plain: _Optional[_Union[PlainResults, _Mapping]] = ..., later_steps: _Optional[_Iterable[_Union[VerifyBatchResult, _Mapping]]] = ..., verdicts: _Optional[_Union[VerdictColumns, _Mapping]] = ..., cache_usage: _Optional[_Union[CacheUsage, _Mapping]] = ..., sent_us: _Optional[int] = ...) -> None: ...
+    def __init__(self, results: _Optional[_Iterable[_Union[VerifyResult, _Mapping]]] = ..., step: _Optional[_Union[StepReport, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leaving: _Optional[bool] = ..., cache: _Optional[_Iterable[_Union[CacheTier, _Mapping]]] = ..., later_steps: _Optional[_Iterable[_Union[VerifyBatchResult, _Mapping]]] = ..., verdicts: _Optional[_Union[VerdictColumns, _Mapping]] = ..., cache_usage: _Optional[_Union[CacheUsage, _Mapping]] = ..., sent_us: _Optional[int] = ...) -> None: ...

@@ -6,11 +6,10 @@ from paceline.types.messages import MAX_CREDIT, VerifyTask
 class Credit:
     """Granted by the task that starts a round, and replaced by the next such task."""
 
-    __slots__ = ("first_round", "last_round", "max_head_drafts", "max_lookup_drafts", "needs_digests", "round_spans")
+    __slots__ = ("first_round", "last_round", "max_head_drafts", "max_lookup_drafts", "round_spans")
 
     def __init__(self, task: VerifyTask) -> None:
         self.first_round = task.fence.round_id
-        self.needs_digests = not task.takes_columns  # an older router checks one in every result
         self._grant(task)
 
     def update(self, task: VerifyTask) -> bool:

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Sequence, Set
 from dataclasses import replace
 from typing import NamedTuple
 
+from cachetools import FIFOCache
+
 from paceline.engine.interface import EngineImages
 from paceline.runtime.threads.shares import FairSemaphore
 from paceline.types.cache_salt import tenant_of
@@ -42,7 +44,8 @@ class ImageStore:
         self._in_use = in_use
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()  # least recently used first
         self._num_bytes = 0
-        self._evicted_bytes: OrderedDict[bytes, int] = OrderedDict()  # a prompt's images may evict each other
+        # A prompt's images may evict each other.
+        self._evicted_bytes: FIFOCache[bytes, int] = FIFOCache(MAX_EVICTED_SIZES)
         self._engine_turns = FairSemaphore()
 
     def missing(self, cache_scope: str, digests: Sequence[bytes]) -> list[bytes]:
@@ -98,11 +101,8 @@ class ImageStore:
         for digest in idle if self._known_bytes(idle) >= excess else [newest]:
             if self._num_bytes > self._budget_bytes:
                 self._evicted_bytes[digest] = self._entries.pop(digest).num_bytes
-                self._evicted_bytes.move_to_end(digest)
                 self._num_bytes -= self._evicted_bytes[digest]
                 evicted.append(digest)
-        while len(self._evicted_bytes) > MAX_EVICTED_SIZES:
-            self._evicted_bytes.popitem(last=False)
         return evicted
 
     def _known_bytes(self, digests: Iterable[bytes]) -> int:

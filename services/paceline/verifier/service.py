@@ -237,7 +237,6 @@ class VerifierService(WorkerService, VerifierServiceServicer):
             for failure in self._verifier.receive_trees(stream.router_id, trees, self._clock()):
                 response.results.append(self._results.encode(failure))
         for task in message.tasks:  # submitted without yielding, so that they share a step
-            stream.takes_columns = task.takes_columns
             response.results.extend(self._submit(stream.router_id, task))
         if response.results:
             stream.send(response)

@@ -90,11 +90,10 @@ class PendingRound:
         return self.proposal.confidence if self.trimmable and not self.drafter else ()
 
     def advance(self, ledger: SessionLedger, chain: Chain, now: float) -> None:
-        """Become the round after the committed one."""
+        """Become the round after the committed one. Its fence has no digest; see ``SessionLedger.with_digest``."""
         last = self.fence
-        digest = ledger.digest if self.credit.needs_digests else b""
         round_id = last.round_id + 1
-        self.fence = Fence(last.session_id, last.incarnation, last.lease_epoch, round_id, len(ledger.tokens), digest)
+        self.fence = Fence(last.session_id, last.incarnation, last.lease_epoch, round_id, len(ledger.tokens), b"")
         if self.is_traced and self.credit.round_spans:
             self.trace = round_trace(self.trace, 1)
         self.proposal = EMPTY_PROPOSAL
@@ -328,7 +327,6 @@ class VerifierSession:
             pending.drafter,
             cached,
             chain.row.tree_id,
-            chain.row_index,
             chain.row.proposer,
             chain.confidences[:num_drafts],
         )

@@ -132,7 +132,7 @@ class VerdictStreams(Streams):
             stream.step_id = step.step_id
             message = pb.VerifyBatchResult(step=wire.to_step(report))
             num_bytes = 0
-            for result in _encode_columns(results, message) if stream.takes_columns else results:
+            for result in _encode_columns(results, message):
                 encoded = self.encode(result)
                 num_bytes += encoded.ByteSize()
                 if num_bytes > SPLIT_MESSAGE_BYTES and message.results:

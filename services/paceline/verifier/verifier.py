@@ -283,7 +283,7 @@ class Verifier(ABC):
         if not is_this_lease or session.round is None or not session.round.credit.update(task):
             return
         self.feeds.set_feed(fence.session_id, task.feed, deferred=task.features_later)
-        if task.takes_columns and not session.ledger.has_prefix(fence):
+        if not session.ledger.has_prefix(fence):
             session.round.credit.end()  # the router's next task is fenced, and gets a resync
 
     def _choose_drafts(self, session: VerifierSession, pending: PendingRound) -> VerifyResult | None:

@@ -5,6 +5,7 @@ from itertools import permutations, product
 from pathlib import Path
 
 from bench.lib import stats
+from bench.lib.checkout import RELEASE, RELEASE_VERSION
 from bench.lib.machine import ROOT
 from tests.acceptance.sdk.environments import Environment, run
 from tests.acceptance.sdk.wheels import build_wheel
@@ -12,7 +13,6 @@ from tests.compat.releases import unpack_release
 
 SERVER = "paceline"
 CLIENT = "paceline-client"
-RELEASE_0_4 = "72f6b428"  # the last whose wheel owns paceline_client
 _AS_SERVER = "import paceline.v1.generation_pb2_grpc, paceline_client; print(paceline_client.__file__)"
 _TYPED = "from paceline_client import Client; reveal_type(Client().generate('x').tokens[0].text)"
 
@@ -55,7 +55,7 @@ def _is_consistent(environment: Environment, address: str) -> bool:
 def _check_upgrades(folder: Path, environment: Environment, wheels: dict[str, Path], address: str) -> bool:
     source = folder / "release"
     source.mkdir()
-    unpack_release(RELEASE_0_4, (), source)
+    unpack_release(RELEASE, (), source)
     released = build_wheel(source, folder / "release-wheel")
     met = True
     for order in permutations(wheels):
@@ -65,6 +65,8 @@ def _check_upgrades(folder: Path, environment: Environment, wheels: dict[str, Pa
             environment.generate(address)
             environment.python("-c", _AS_SERVER)
         environment.pip("uninstall", "-y", CLIENT)
-        met &= stats.bars({f"over 0.4.0, install {', '.join(order)}:": _is_consistent(environment, address)})
+        met &= stats.bars(
+            {f"over {RELEASE_VERSION}, install {', '.join(order)}:": _is_consistent(environment, address)}
+        )
         environment.pip("uninstall", "-y", SERVER)
     return met

@@ -22,7 +22,7 @@ from paceline.advisor.recommendation import Constraints, recommend, settings_for
 from paceline.advisor.recording import Exchange
 from paceline.advisor.report.content import recommendation_facts
 from paceline.advisor.workload import stratified_sample
-from paceline.cli.serving import up
+from paceline.cli.serving import serve
 from paceline.local.gpu.cards import CARDS
 from paceline.local.gpu.step_time import GpuModel
 from paceline.local.vllm_launch import head_model
@@ -110,7 +110,7 @@ def test_a_published_head_must_clearly_beat_what_was_scored():
     assert choose(prediction(SMALL, {1: head.gain / 1.2}), head=head).action == "speculate"
     chosen = choose(prediction(SMALL, {1: head.gain / 1.3}), head=head, trained=9.0)
     assert (chosen.action, chosen.candidate) == ("use a published head", SMALL)
-    options = up.command.make_context("up", shlex.split(chosen.commands[0])[2:]).params
+    options = serve.command.make_context("up", shlex.split(chosen.commands[0])[2:]).params
     assert head_model(options["engine_args"]) == "deepseek-ai/dspark_qwen3_8b_block7"
     assert recommendation_facts(replace(sample_advice(), recommendation=chosen))["Without it"] == "speculate with small"
 
@@ -171,7 +171,7 @@ def test_the_training_commands_parse_and_agree(weights):
     commands = recommend(target, predictions, Constraints(1), TrainingPlan(2.0, 10, 1000)).training.commands
     capturing, training, serving = map(shlex.split, commands)
     assert capture.command.make_context("capture", capturing[3:]).params["weights"] == weights
-    assert up.command.make_context("up", serving[2:]).params["weights"] == weights
+    assert serve.command.make_context("up", serving[2:]).params["weights"] == weights
     assert capture.command.make_context("capture", capturing[3:]).params["model"] == TARGET.model
     assert train.command.make_context("train", training[2:]).params["model"] == TARGET.model
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 from paceline.advisor.advice import DrafterOption, Method, Target
 from paceline.advisor.emit import SYSTEMS, up_command
-from paceline.cli.serving import up
+from paceline.cli.serving import serve
 from paceline.drafters.selection import auto_model, draft_weights, drafter_names
 from paceline.engine.loader.resolver import DEMO_REPOSITORY, DEMO_REVISION
 from paceline.local.auto_draft import is_choice_open
@@ -45,9 +45,9 @@ NGRAM = DrafterOption("ngram", "ngram")
 
 def cluster_of(words: list[str]) -> tuple[ClusterSpec, Configurations]:
     assert words[:2] == ["paceline", "serve"]
-    fields = up.command.make_context("up", words[2:]).params
+    fields = serve.command.make_context("up", words[2:]).params
     names = fields.keys() - {"restart", "autoscale", "demo", "measure", "no_color"}
-    spec = up.build_spec(**{name: fields[name] for name in names})
+    spec = serve.build_spec(**{name: fields[name] for name in names})
     configs = Configurations(spec)
     configs.check()
     return spec, configs

@@ -7,7 +7,7 @@ from importlib.util import find_spec
 import pytest
 
 from bench import __main__ as runner
-from bench.catalogue import RUNS, SUCCESSORS, Run, name_of
+from bench.catalogue import RUNS, Run, name_of
 from bench.lib.arguments import SampleSize, base_parser, parse
 from bench.lib.machine import ROOT
 from bench.lib.progress import LINE_INTERVAL_S, progress
@@ -31,13 +31,6 @@ def test_a_name_starts_its_run_with_the_options():
     command = [sys.executable, "-m", "bench", "segments", "--help"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     assert done.stdout.startswith("usage: python -m bench segments")
-
-
-def test_an_old_name_starts_its_successor():
-    assert all(successor.split()[0] in RUNS for successor in SUCCESSORS.values())
-    command = [sys.executable, "-m", "bench", "router_cpu", "--help"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    assert done.stdout.startswith("usage: python -m bench compare")
 
 
 def test_an_unknown_name_suggests_a_close_one(capsys):

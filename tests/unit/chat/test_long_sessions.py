@@ -12,12 +12,10 @@ from tests.scripted_model import (
     MARKERS,
     TEMPLATE,
     Script,
-    frontend,
     scripted_cluster,
-    scripted_workers,
     tokenizer_files,
 )
-from tests.unit.chat.kit import ASK, CALL, THOUGHT, chat, tool
+from tests.unit.chat.kit import ASK, CALL, chat, tool
 from tests.waiting import bounded
 
 BILLING = "x-anthropic-billing-header: cc_version=2.1; cch=4f2a;"
@@ -66,16 +64,6 @@ async def test_a_changing_billing_line_leaves_the_prompt_unchanged():
             body = {"messages": ASK, "max_tokens": 9, "system": system}
             assert (await served.http.post("/v1/messages", json=body)).is_success
     assert len(script.prompts) == 1
-
-
-@pytest.mark.parametrize("old_verifier", [False, True])
-async def test_a_budget_works_during_an_upgrade_without_the_closing_sentence(old_verifier):
-    async with (
-        scripted_workers(Script(THOUGHT + "Noon."), old_verifier=old_verifier) as workers,
-        frontend(workers) as served,
-    ):
-        result = await chat(served, thinking_token_budget=5)
-    assert (result["reasoning"] == "Look", result["content"]) == (old_verifier, "Noon.")
 
 
 async def test_a_special_token_is_skipped_in_text_but_kept_in_an_argument():

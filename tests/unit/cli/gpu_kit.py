@@ -4,7 +4,7 @@ import json
 import re
 import sys
 
-from paceline.cli.serving import up
+from paceline.cli.serving import serve
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.local.planner import ClusterPlanner
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES
@@ -33,9 +33,9 @@ _QWEN3 = {
 
 def spec_of(line):
     """Parse the arguments of ``paceline serve``."""
-    fields = up.command.make_context("serve", line.split()).params
+    fields = serve.command.make_context("serve", line.split()).params
     fields = {name: fields[name] for name in fields.keys() - {"restart", "autoscale", "demo", "measure", "no_color"}}
-    return up.build_spec(**fields, draft_model_is_default=True)
+    return serve.build_spec(**fields, draft_model_is_default=True)
 
 
 def card(gigabytes, used_mib=0, **fields):

@@ -80,7 +80,7 @@ def test_an_internal_error_is_one_line() -> None:
     code = (
         "import sys, click\nfrom paceline.cli import main\n"
         "command = click.Command('up', callback=lambda: 1 / 0)\n"
-        "sys.modules['paceline.cli.serving.up'] = type('M', (), {'command': command})\n"
+        "sys.modules['paceline.cli.serving.serve'] = type('M', (), {'command': command})\n"
         "sys.argv = ['paceline', 'up']\nmain.main()"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=PATIENCE_S, check=False)

@@ -37,10 +37,6 @@ def test_help_has_groups_and_begins_with_serve():
 @pytest.mark.parametrize(
     ("line", "meant"),
     [
-        ("sevre", "`paceline serve`"),
-        ("Serve", "`paceline serve`"),
-        ("gen", "`paceline generate`"),
-        ("model list", "`paceline models`"),
         ("run qwen3", "`paceline serve` or `paceline chat`"),
         ("pull", "`paceline models fetch`"),
         ("list", "`paceline models list`"),
@@ -49,34 +45,39 @@ def test_help_has_groups_and_begins_with_serve():
         ("models pull", "`paceline models fetch`"),
         ("models ls", "`paceline models list`"),
         ("models rm", "`paceline models remove`"),
-        ("models lsit", "`paceline models list`"),
         ("cache list", "`paceline cache ls`"),
-        ("learn rolback", "`paceline learn rollback`"),
-        ("--verison", "--version"),
-        ("serve --prot 80", "--port"),
-        ("serve -port 80", "--port"),
-        ("serve --hots=::1", "--host"),
-        ("serve --max-model-length 80", "--max-model-len"),
-        ("serve --served-model x", "--served-model-name"),
-        ("generate --max_tokens 3", "--max-tokens"),
-        ("generate --temp 0", "--temperature"),
-        ("chat -model x", "--model"),
-        ("cache stats --jsno", "--json"),
     ],
 )
-def test_commands_and_options(line, meant):
+def test_other_tools_verbs(line, meant):
     assert error_of(line).endswith(f". Did you mean {meant}?")
 
 
-@pytest.mark.parametrize("line", ["fly", "serve --seed 1", "serve --model-impl auto", "serve -q awq"])
-def test_an_unrelated_word_gets_no_suggestion(line):
-    assert "Did you mean" not in error_of(line)
+@pytest.mark.parametrize(
+    ("line", "meant"),
+    [
+        ("sevre", "serve"),
+        ("model list", "models"),
+        ("models lsit", "list"),
+        ("learn rolback", "rollback"),
+        ("--verison", "--version"),
+        ("serve --prot 80", "--port"),
+        ("serve --max-model-length 80", "--max-model-len"),
+        ("generate --max_tokens 3", "--max-tokens"),
+        ("cache stats --jsno", "--json"),
+    ],
+)
+def test_mistyped_commands_and_options(line, meant):
+    assert f"'{meant}'" in error_of(line).partition("Did you mean")[2]
+
+
+def test_an_unrelated_word_gets_no_suggestion():
+    assert "Did you mean" not in error_of("zzz")
 
 
 def test_a_service_suggests_an_option(capsys):
     with pytest.raises(SystemExit):
         service_command("router", "", RouterConfig).run(["--cnofig", "file"])
-    assert capsys.readouterr().err.endswith("Did you mean --config?\n")
+    assert "Did you mean '--config'?" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

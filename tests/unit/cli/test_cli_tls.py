@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import ssl
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -19,7 +18,6 @@ from paceline.runtime.machine.ports import shared_socket
 from paceline.runtime.rpc.certificates import Certificates
 from paceline.runtime.rpc.server import WorkerServer
 from paceline.runtime.rpc.trust import VARIABLE, Trust
-from paceline.terminal.tls import tls_problem
 from paceline.types.workers import Side
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
 
@@ -57,13 +55,13 @@ async def error_of(line):
 @pytest.mark.parametrize(
     ("served", "client", "words"),
     [
-        ("verifier", None, "requires TLS with a client certificate, but the connection was plaintext; give --tls"),
+        ("verifier", None, "as a TLS port does to plaintext or a rejected certificate; give --tls"),
         (None, "admin", "it does not use TLS"),
-        ("verifier", "stranger", "TLS certificate is signed by an unknown CA"),
-        ("verifier", "unsigned", "requires a TLS client certificate"),
+        ("verifier", "stranger", "signed by an unknown CA; check --tls"),
+        ("verifier", "unsigned", "a rejected certificate; check --tls"),
         ("verifier", "router", "(mutual TLS); give --tls with the folder of the admin certificate"),
-        ("router", "admin", "TLS certificate is not for verifier.paceline.internal"),
-        ("expired", "admin", "TLS certificate is invalid (certificate has expired)"),
+        ("router", "admin", "TLS certificate is for another name or role"),
+        ("expired", "admin", "TLS certificate has expired"),
     ],
 )
 async def test_commands_that_call_a_worker(tmp_path, command, served, client, words):
@@ -75,19 +73,11 @@ async def test_commands_that_call_a_worker(tmp_path, command, served, client, wo
         assert words in await error_of(f"{command} {address} {f'--tls {tmp_path / client}' if client else ''}")
 
 
-async def test_a_missing_client_certificate(tmp_path):
-    files = CA.issue(tmp_path, "127.0.0.1")
-    async with verifier(files) as address:
-        anonymous = ssl.create_default_context(cafile=files.ca_file)
-        assert "requires a TLS client certificate" in await asyncio.to_thread(tls_problem, address, anonymous)
-        assert not await asyncio.to_thread(tls_problem, address, Certificates(files, "tls").client())
-
-
 @pytest.mark.parametrize("command", ["generate hello", "status"])
 async def test_commands_that_call_a_router(tmp_path, command):
     async with verifier(CA.issue(tmp_path, "127.0.0.1")) as address:
         error = await error_of(f"{command} --address {address}")
-    assert "the connection was plaintext; check --ca-file" in error
+    assert "a TLS port does to plaintext or a rejected certificate; check --ca-file" in error
     assert ":8000" not in error
 
 
@@ -109,7 +99,7 @@ async def test_status_reads_both_frontends_over_mutual_tls(tmp_path):
 
 @pytest.mark.parametrize(
     ("secure", "scheme", "words"),
-    [(True, "http", "requires TLS with a client"), (True, "https", "unknown CA"), (False, "https", "does not use TLS")],
+    [(True, "https", "CERTIFICATE_VERIFY_FAILED"), (False, "https", "[SSL")],
 )
 async def test_commands_that_call_a_url(tmp_path, secure, scheme, words):
     async def handle(request):
@@ -124,5 +114,5 @@ async def test_commands_that_call_a_url(tmp_path, secure, scheme, words):
 
 async def test_other_failures_do_not_blame_tls():
     async with verifier(None) as address:
-        assert not await asyncio.to_thread(tls_problem, address)
+        pass  # its port is closed afterwards
     assert "TLS" not in await error_of(f"drain {address}")

@@ -16,7 +16,7 @@ import yaml
 from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.cli.serving.eval_demo import compare
-from paceline.cli.serving.up import run
+from paceline.cli.serving.serve import run
 from paceline.local.child import NEVER
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.terminal.errors import Failure
@@ -31,7 +31,7 @@ READY = re.compile(r"paceline ready http=(http://127\.0\.0\.1:\d+) grpc=(127\.0\
 DRIVER = """
 import asyncio, json, sys
 from pathlib import Path
-from paceline.cli.serving.up import run
+from paceline.cli.serving.serve import run
 from paceline.local.cluster import ClusterSpec
 commands = {key: tuple(value) for key, value in json.loads(sys.argv[1]).items()}
 spec = ClusterSpec(model="fake", commands=commands, log_dir=Path(sys.argv[2]), settings=tuple(sys.argv[3:]))

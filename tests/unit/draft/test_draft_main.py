@@ -158,17 +158,16 @@ def test_a_worker_does_not_outlive_its_parent(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("values", "default", "for_old_routers"),
+    ("values", "default"),
     [
-        ({}, "auto", "ngram"),
-        ({"engine": None}, "auto", "ngram"),
-        ({"drafters": ["ngram", "model"]}, "auto", "ngram"),
-        ({"drafters": ["model"]}, "model", "model"),
-        ({"default_drafter": "continuation"}, "continuation", "continuation"),
+        ({}, "auto"),
+        ({"engine": None}, "auto"),
+        ({"drafters": ["ngram", "model"]}, "auto"),
+        ({"drafters": ["model"]}, "model"),
+        ({"default_drafter": "continuation"}, "continuation"),
     ],
 )
-def test_the_default_drafter(values: dict[str, Any], default: str, for_old_routers: str) -> None:
+def test_the_default_drafter(values: dict[str, Any], default: str) -> None:
     described = describe(config(**values), assemble(config(**values), lambda line: None), "i")
     assert wire.from_draft_description(described).default_drafter == default
-    assert described.default_drafter == for_old_routers
-    assert {default, for_old_routers} <= {drafter.name for drafter in described.drafters}
+    assert default in {drafter.name for drafter in described.drafters}

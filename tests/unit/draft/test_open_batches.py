@@ -14,7 +14,7 @@ from tests.unit.draft.draft_kit import INCARNATION, opening
 from tests.unit.draft.draft_service_kit import PROMPT, served
 
 
-async def open_together(drafters, *, old_worker=False, goes_down=False, alone=False):
+async def open_together(drafters, *, goes_down=False, alone=False):
     """Return the results, the sessions in each call, and the number that the worker opened."""
     sizes = []
     async with served(NgramDrafter()) as cluster:
@@ -24,11 +24,9 @@ async def open_together(drafters, *, old_worker=False, goes_down=False, alone=Fa
             if goes_down and len(sizes) > 1:
                 raise Unavailable("down")
             try:
-                response = await cluster.stub.Open(request, timeout=timeout_s)
+                return await cluster.stub.Open(request, timeout=timeout_s)
             except grpc.aio.AioRpcError as error:
                 raise error_of(error) from None
-            response.takes_more &= not old_worker
-            return response
 
         batcher = OpenBatcher(call)
         await batcher.open(wire.to_open(opening("first", PROMPT)), 60, alone=False)
@@ -50,9 +48,8 @@ async def test_a_refused_session_gets_its_error_and_the_others_open(refused):
     assert ([result.incarnation for result in results], num_open) == ([INCARNATION] * 2, 2)
 
 
-@pytest.mark.parametrize("reason", ["old_worker", "alone"])
-async def test_one_call_each(reason):
-    assert (await open_together([""] * 3, **{reason: True}))[1:] == ([1, 1, 1], 3)
+async def test_a_session_that_is_slow_to_open_has_a_call_of_its_own():
+    assert (await open_together([""] * 3, alone=True))[1:] == ([1, 1, 1], 3)
 
 
 async def test_an_unresponsive_worker_is_not_waited_for_twice():

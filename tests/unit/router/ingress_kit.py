@@ -8,6 +8,7 @@ from typing import Any
 import grpc
 from paceline.runtime.rpc.server import WorkerServer
 from paceline.types import wire
+from paceline.types.capabilities import Capabilities
 from paceline.types.messages import (
     PROTOCOL_VERSION,
     SAMPLER_VERSION,
@@ -38,6 +39,9 @@ class CountingVerifier(verifier_grpc.VerifierServiceServicer):
         limits = common.WorkerLimits(max_sessions=64, max_queue=64, max_draft_tokens=4, kv_tokens=2**20)
         return verifier.VerifierDescription(
             protocol_version=PROTOCOL_VERSION,
+            takes_columns=True,
+            max_credit=1,
+            capabilities=wire.to_capabilities(Capabilities()),
             sampler_version=SAMPLER_VERSION,
             incarnation="here",
             limits=limits,
@@ -55,7 +59,7 @@ class CountingVerifier(verifier_grpc.VerifierServiceServicer):
     async def Rounds(self, requests: Any, context: Any) -> AsyncIterator[verifier.VerifyBatchResult]:  # noqa: N802
         async for batch in requests:
             await asyncio.sleep(STEP_S)
-            results = [self._verdict(wire.from_verify_task(task)) for task in batch.tasks]
+            results = [self._verdict(task) for run in batch.tasks for task in wire.read_verify_tasks(run)]
             yield verifier.VerifyBatchResult(results=[wire.to_verify_result(result) for result in results])
 
     def _verdict(self, task: Any) -> VerifyResult:

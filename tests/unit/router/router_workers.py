@@ -64,6 +64,10 @@ def plain(prompt: Sequence[int], count: int, seed: int) -> tuple[int, ...]:
 HEARTBEAT_S = 0.25
 
 
+def verify_tasks(batch: Any) -> list[Any]:
+    return [task for run in batch.tasks for task in wire.read_verify_tasks(run)]
+
+
 @dataclass
 class OpenSession:
     opening: SessionOpen
@@ -132,7 +136,7 @@ class VerifierScript:
     overloaded: bool = False
     sessions_first: int = 0  # the first step waits until this many sessions have been opened
     pause: bool = False  # steps do not finish while this is set
-    capabilities: Capabilities | None = None  # None declares nothing, as released verifiers do
+    capabilities: Capabilities = field(default_factory=Capabilities)
     context_length: int = CONTEXT
 
 
@@ -150,6 +154,7 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
     async def Describe(self, request: Any, context: Any) -> Any:  # noqa: N802
         return verifier.VerifierDescription(
             protocol_version=PROTOCOL_VERSION,
+            takes_columns=True,
             incarnation=self.incarnation,
             limits=common.WorkerLimits(max_sessions=self.script.max_sessions, max_draft_tokens=32),
             model=common.ModelDescription(
@@ -162,7 +167,8 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
                 eos_token_ids=[257],
             ),
             codec_fingerprint=text.codec_fingerprint(self.script.files),
-            capabilities=self.script.capabilities and wire.to_capabilities(self.script.capabilities),
+            capabilities=wire.to_capabilities(self.script.capabilities),
+            max_credit=1,
         )
 
     async def Open(self, request: Any, context: Any) -> Any:  # noqa: N802
@@ -183,8 +189,8 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
                 self.router_ids.add(message.router_id)
                 if not message.tasks:
                     continue
-                self.message_sizes.append(len(message.tasks))
-                waiting.extend(wire.from_verify_task(task) for task in message.tasks)
+                self.message_sizes.append(wire.count_tasks(message))
+                waiting.extend(verify_tasks(message))
                 task_arrived.set()
 
         reader = asyncio.get_running_loop().create_task(read())
@@ -268,19 +274,21 @@ class ScriptedDraft(Scripted, draft_grpc.DraftServiceServicer):
         )
         return draft.DraftDescription(
             protocol_version=PROTOCOL_VERSION,
+            takes_columns=True,
             incarnation=self.incarnation,
             limits=common.WorkerLimits(max_sessions=256, max_draft_tokens=32),
             drafters=[draft.DrafterDescription(name=name, model=model) for name in self.script.drafters],
-            default_drafter=self.script.drafters[0],
+            preferred_drafter=self.script.drafters[0],
         )
 
     async def Rounds(self, requests: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         async for message in requests:
-            self.message_sizes.append(len(message.tasks))
+            self.message_sizes.append(wire.count_tasks(message))
             if self.script.silent:
                 continue
             await asyncio.sleep(self.script.delay_s)
-            results = [wire.to_draft_result(self.propose(wire.from_draft_task(task))) for task in message.tasks]
+            tasks = [task for run in message.tasks for task in wire.read_draft_tasks(run)]
+            results = [wire.to_draft_result(self.propose(task)) for task in tasks]
             yield draft.DraftBatchResult(results=results, leaving=self.leaving)
 
     def propose(self, task: Any) -> DraftResult:

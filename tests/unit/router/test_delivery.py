@@ -15,7 +15,7 @@ from paceline.router.tenants.auth import OPEN
 from paceline.types.requests import Chunk, Delivery, Request, SamplingRequest
 from paceline.v1 import generation_pb2, generation_pb2_grpc
 from paceline_client import AsyncClient, StreamClosedError
-from paceline_client.transport import MERGED_ROUNDS_KEY, ROUNDS_KEY
+from paceline_client.transport import ROUNDS_KEY
 
 from tests.scripted_model import Script, scripted_cluster
 from tests.unit.chat.kit import ASK, CALL, THOUGHT, tool
@@ -139,9 +139,7 @@ async def test_the_sdk_yields_a_chunk_for_each_round_of_a_message():
         chunk.tokens[0].id = 0
 
 
-@pytest.mark.parametrize(
-    ("metadata", "sizes"), [((), [1] * 6), (((ROUNDS_KEY, "3"), (MERGED_ROUNDS_KEY, "true")), [1, 3, 2])]
-)
+@pytest.mark.parametrize(("metadata", "sizes"), [((), [1] * 6), (((ROUNDS_KEY, "3"),), [1, 3, 2])])
 async def test_grpc_groups_rounds_only_on_request(tmp_path, metadata, sizes):
     request = generation_pb2.GenerateRequest(model="big", text="x", sampling={"max_tokens": 6, "ignore_eos": True})
     async with (

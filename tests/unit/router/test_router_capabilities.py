@@ -10,13 +10,16 @@ from paceline.runtime.rpc.status import status_of
 from paceline.types import wire
 from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.messages import PROTOCOL_VERSION
 from paceline.types.params import VerificationMode
 from paceline.types.requests import SamplingRequest
 from paceline.v1 import generation_pb2
+from paceline.v1.draft_pb2 import DraftDescription
+from paceline.v1.verifier_pb2 import VerifierDescription
 from paceline_client._wire import parse_models
 
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, tokens_of
-from tests.unit.router.router_workers import VLLM_CAPABILITIES, ScriptedDraft, ScriptedVerifier, VerifierScript
+from tests.unit.router.router_workers import VLLM_CAPABILITIES, ScriptedVerifier, VerifierScript
 from tests.waiting import PATIENCE_S
 
 REJECTION = ask(sampling=SamplingRequest(verification_mode=VerificationMode.REJECTION))
@@ -54,11 +57,11 @@ async def test_an_unsupported_option_is_refused_by_name_before_any_open():
     assert (model.engines, model.identical_text, model.unsupported_options) == (("vllm",), False, tuple(lacking))
 
 
-async def test_a_verifier_that_declares_nothing_gets_the_request_within_its_own_context():
-    gpu, released = vllm_verifier(), ScriptedVerifier(VerifierScript(context_length=12))
-    async with cluster([gpu, released]) as router:
+async def test_a_native_verifier_gets_the_request_within_its_own_context():
+    gpu, native = vllm_verifier(), ScriptedVerifier(VerifierScript(context_length=12))
+    async with cluster([gpu, native]) as router:
         assert len(tokens_of(await collect(router, REJECTION))) == 12 - len(PROMPT)
-    assert (gpu.opened, released.opened) == (0, 1)
+    assert (gpu.opened, native.opened) == (0, 1)
 
 
 async def test_a_refusal_by_open_itself_reaches_the_client_by_name():
@@ -77,26 +80,9 @@ async def test_a_refusal_by_open_itself_reaches_the_client_by_name():
 
 
 @pytest.mark.parametrize(
-    ("field", "request_"),
-    [
-        ("cache_salt", ask(3, cache_salt="s")),
-        ("skip_special_tokens", ask(sampling=SamplingRequest(max_tokens=3, skip_special_tokens=False))),
-        ("include_stop_str_in_output", ask(sampling=SamplingRequest(max_tokens=3, include_stop_str_in_output=True))),
-        ("stop", ask(sampling=SamplingRequest(max_tokens=3, stop=("<|im_start|>user",)))),
-    ],
+    ("describe", "message"),
+    [(wire.from_verifier_description, VerifierDescription), (wire.from_draft_description, DraftDescription)],
 )
-async def test_a_worker_that_would_ignore_an_option_never_gets_it(field, request_):
-    async with cluster([ScriptedVerifier()]) as router:
-        with pytest.raises(Unsupported, match=rf"^{field}.*older release"):
-            await collect(router, request_)
-        ends_anyway = SamplingRequest(max_tokens=3, stop=("<|im_end|>",), stop_token_ids=(257,))
-        await collect(router, ask(sampling=ends_anyway))
-    old, new, old_draft = (
-        ScriptedVerifier(),
-        ScriptedVerifier(VerifierScript(capabilities=Capabilities())),
-        ScriptedDraft(),
-    )
-    async with cluster([old, new], [old_draft]) as router:
-        await collect(router, request_)
-        assert (old.opened, new.opened) == (0, 1)
-        assert not (request_.cache_salt and old_draft.opened)
+def test_a_worker_that_cannot_read_columns_is_refused(describe, message):
+    with pytest.raises(Unsupported, match=r"0\.4\.0 or earlier"):
+        describe(message(protocol_version=PROTOCOL_VERSION))

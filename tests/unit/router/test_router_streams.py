@@ -56,7 +56,7 @@ async def test_each_models_chats_are_rendered_with_its_own_template() -> None:
 
 async def test_sixteen_sessions_are_batched_at_least_eight_per_message() -> None:
     target, drafts = ScriptedVerifier(VerifierScript(step_s=0.01, sessions_first=16)), ScriptedDraft()
-    async with cluster([target], [drafts], cohorts=0) as router:  # an earlier release's default
+    async with cluster([target], [drafts], cohorts=0) as router:
         responses = await asyncio.gather(*(collect(router, ask(120, seed)) for seed in range(16)))
         snapshot = router.snapshot()
     for seed, events in enumerate(responses):

@@ -77,15 +77,15 @@ async def problem_of(endpoint, **settings):
     [
         (grpc_collector, "grpc", ""),
         (http_collector, "http", ""),
-        (grpc_collector, "http", "otlp_protocol=grpc"),
-        (http_collector, "grpc", "otlp_protocol=http"),
-        (web_page, "grpc", "Jaeger's UI"),
+        (grpc_collector, "http", "otlp_protocol"),
+        (http_collector, "grpc", "otlp_protocol"),
+        (web_page, "grpc", "use the OTLP port"),
         (web_page, "http", "Jaeger's UI"),
         (closed_port, "grpc", "nothing listens"),
         (closed_port, "http", "nothing listens"),
         (other_grpc_server, "grpc", "not an OTLP collector"),
         (other_http_server, "http", "not an OTLP collector"),
-        (other_http_server, "grpc", "not an OTLP collector"),
+        (other_http_server, "grpc", "use the OTLP port"),
     ],
 )
 async def test_each_mistake_has_its_cause(server, protocol, cause):
@@ -149,7 +149,7 @@ async def router_exporting_to(endpoint):
         yield running.address, running.url
 
 
-@pytest.mark.parametrize(("is_set", "cause"), [(True, "Jaeger's UI"), (False, "OTEL_EXPORTER_OTLP_ENDPOINT")])
+@pytest.mark.parametrize(("is_set", "cause"), [(True, "use the OTLP port"), (False, "OTEL_EXPORTER_OTLP_ENDPOINT")])
 async def test_status_and_trace_name_the_cause(is_set, cause):
     async with (
         web_page() as endpoint,

@@ -60,7 +60,7 @@ def test_an_update_keeps_every_option_and_a_tree_from_the_wire():
 def test_a_result_keeps_infinite_logprobs_features_and_a_dead_end():
     scores = Scores((TokenLogprobs(-float("inf"), 9),), (TokenLogprobs(-0.1, 1, (4,), (-0.1,)),))
     details = OutputDetails(3, 0, scores, StepFeatures(2, {"projector": memoryview(b"abc")}))
-    chosen = ChosenDrafts((4,), b"\xff", 3, 1, Proposer("ngram", "lookup"))
+    chosen = ChosenDrafts((4,), b"\xff", 3, Proposer("ngram", "lookup"))
     result = BatchResult([1, 2], [(4, 5), (NO_TOKEN,)], [1, 0], [0, 0], {1: chosen}, {2: 8}, {1: details}, {3: "error"})
     assert relayed(result) == result
 

@@ -5,7 +5,7 @@ from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.streams import MAX_GATHERED_BYTES, VerdictStream
 
 from tests.unit.router.router_kit import ask, cluster, collect
-from tests.unit.router.router_workers import ScriptedVerifier
+from tests.unit.router.router_workers import ScriptedVerifier, verify_tasks
 from tests.waiting import FOREVER_S, until
 
 
@@ -41,17 +41,12 @@ class GatheringVerifier(ScriptedVerifier):
 
     interval_us = 0
 
-    async def Describe(self, request, context):  # noqa: N802
-        description = await super().Describe(request, context)
-        description.takes_columns = True
-        return description
-
     async def Rounds(self, requests, context):  # noqa: N802
         sent_us = 10**9
         async for message in requests:
             self.interval_us = max(self.interval_us, message.step_interval_us)
-            for task in message.tasks:
-                result = wire.to_verify_result(self.verify(wire.from_verify_task(task)))
+            for task in verify_tasks(message):
+                result = wire.to_verify_result(self.verify(task))
                 sent_us -= 10**6
                 yield pb.VerifyBatchResult(sent_us=sent_us, later_steps=[pb.VerifyBatchResult(results=[result])])
 

@@ -46,7 +46,8 @@ def run_until_idle(verifier, engine):
 
 def test_rounds_on_credit_have_the_fences_that_their_tasks_would_have():
     results = run_until_idle(*started(3))
-    assert [result.fence for result in results] == [task(SOURCE, OUTPUT[:n], round_id=n + 1).fence for n in range(3)]
+    first, *later = (task(SOURCE, OUTPUT[:n], round_id=n + 1).fence for n in range(3))
+    assert [result.fence for result in results] == [first, *(replace(fence, prefix_digest=b"") for fence in later)]
     assert [result.continues for result in results] == [True, True, False]
 
 
@@ -90,7 +91,7 @@ def test_a_path_joins_the_next_step_if_it_still_fits(second, verified):
     assert (verdict.verify_len, verdict.tokens) == (verified, OUTPUT[2 : 3 + verified])
 
 
-def test_an_older_routers_update_renews_the_credit_but_its_drafts_are_ignored():
+def test_an_update_renews_the_credit_but_its_drafts_are_ignored():
     verifier, engine = started(2)
     run_step(verifier, engine)
     assert verifier.submit("r1", update(5, OUTPUT[:8]), 0) is None
@@ -112,14 +113,14 @@ def test_an_unsampled_request_has_no_trace_parts():
     assert not verifier.complete(plan, engine.step(plan), 0).parts
 
 
-def test_a_router_that_takes_columns_gets_a_digest_with_the_ending():
-    _, *middle, last = run_until_idle(*started(64, takes_columns=True))
+def test_only_the_ending_has_a_digest():
+    _, *middle, last = run_until_idle(*started(64))
     assert {result.fence.prefix_digest for result in middle} == {b""}
     assert last.fence == task(SOURCE, OUTPUT[:39], round_id=40).fence
 
 
 def test_repeats_of_rounds_without_digests_are_recognised():
-    verifier, engine = started(9, takes_columns=True)
+    verifier, engine = started(9)
     run_step(verifier, engine)
     [second] = run_step(verifier, engine)
     assert verifier.submit("r1", task(SOURCE, OUTPUT[:2], round_id=3), 0) is None
@@ -129,10 +130,10 @@ def test_repeats_of_rounds_without_digests_are_recognised():
 
 @pytest.mark.parametrize(("routers_text", "further_rounds"), [(OUTPUT[:1], 7), ((99,), 1), (OUTPUT[:5], 1)])
 def test_a_renewal_with_another_text_ends_the_credit(routers_text, further_rounds):
-    verifier, engine = started(6, takes_columns=True)
+    verifier, engine = started(6)
     for _ in range(3):
         run_step(verifier, engine)
-    renewal = replace(task(SOURCE, routers_text, round_id=2), credit=9, is_update=True, takes_columns=True)
+    renewal = replace(task(SOURCE, routers_text, round_id=2), credit=9, is_update=True)
     verifier.submit("r1", renewal, 0)
     assert len(run_until_idle(verifier, engine)) == further_rounds
 
@@ -215,7 +216,6 @@ def run_overlapped(rng, counts):
         done = [token for verdict in received[name] for token in verdict.tokens]
         drafts = plain(sources[name])[0][len(done) :][: rng.choice([0, 0, 4, 12])]
         next_task = task(sources[name], done, drafts, round_id=next_round(received[name]))
-        next_task = replace(next_task, takes_columns=rng.random() < 0.5)
         assert verifier.submit("r1", replace(next_task, credit=rng.choice([1, 3, 64, 64]), **changes), 0) is None
 
     plan = None
@@ -270,7 +270,6 @@ async def test_a_result_that_cannot_be_encoded_fails_alone():
     (_, good, bad, _), streams = run_until_idle(*started(4)), VerdictStreams()
     stream = streams.add()
     stream.name("r1")
-    stream.takes_columns = True
     streams.deliver({"r1": [good, replace(bad, outcome=replace(bad.outcome, text="\ud800"))]}, StepReport())
     stream.close()
     [message] = [message async for message in stream]

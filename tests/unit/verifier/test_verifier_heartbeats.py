@@ -46,7 +46,7 @@ async def test_a_heartbeat_counts_the_tasks_received() -> None:
 class BackloggedVerifier(ScriptedVerifier):
     """Precedes its first verdict with heartbeats that omit the round."""
 
-    def __init__(self, num_received_tasks: int | None) -> None:
+    def __init__(self, num_received_tasks: int) -> None:
         super().__init__()
         self._backlog = [pb.Heartbeat(num_received_tasks=num_received_tasks)] * 3
 
@@ -58,8 +58,8 @@ class BackloggedVerifier(ScriptedVerifier):
                 yield pb.VerifyBatchResult(results=[wire.to_verify_result(self.verify(wire.from_verify_task(task)))])
 
 
-@pytest.mark.parametrize(("num_received_tasks", "is_lost"), [(0, False), (1, True), (None, True)])
-async def test_a_round_is_not_lost_if_heartbeats_predate_it(num_received_tasks: int | None, is_lost: bool) -> None:
+@pytest.mark.parametrize(("num_received_tasks", "is_lost"), [(0, False), (1, True)])
+async def test_a_round_is_not_lost_if_heartbeats_predate_it(num_received_tasks: int, is_lost: bool) -> None:
     async with cluster([BackloggedVerifier(num_received_tasks)]) as router:
         await collect(router, ask(2))
         assert bool(router.snapshot().rounds.verifier_resyncs) == is_lost

@@ -82,7 +82,7 @@ def test_the_round_after_a_rejection_verifies_a_branch(session):
 def test_the_likelier_proposer_is_verified_and_named(session):
     session.send(paths(WRONG, confidence=0.5), paths(RIGHT, confidence=0.9))
     verdict = session.step()
-    assert (verdict.tree_proposer, verdict.tokens) == (1, OUTPUT[1:7])
+    assert (verdict.confidences[0], verdict.tokens) == (round(0.9 * 255), OUTPUT[1:7])
 
 
 def test_drafts_end_where_a_row_costs_more_than_it_gains(session):

@@ -110,7 +110,7 @@ default
     {{- $isChoosing = true -}}
   {{- else if $live -}}
     {{- $reason = "it is already running without an automatic drafter" -}}
-  {{- else if include "paceline.isPinned" . -}}
+  {{- else if .values.digest -}}
     {{- $reason = printf "the image of %s is pinned" .field -}}
   {{- else if not (and (eq .values.models.tokenSecret $first.values.models.tokenSecret) (deepEqual .values.env $first.values.env)) -}}
     {{- $reason = printf "%s has another models.tokenSecret or env, and so may not reach the model" .field -}}

@@ -28,7 +28,7 @@
   {{- $reason = "it already runs that engine" -}}
 {{- else if include "paceline.engine.nativeSetting" . -}}
   {{- $reason = printf "%s needs that engine" (include "paceline.engine.nativeSetting" .) -}}
-{{- else if include "paceline.isPinned" . -}}
+{{- else if .values.digest -}}
   {{- $reason = "its image is pinned" -}}
 {{- else if include "paceline.isBlindUpgrade" .root -}}
   {{- $reason = "Helm cannot look up whether it already runs that engine" -}}
@@ -43,7 +43,7 @@
 
 {{- define "paceline.engine.useVllm" -}}
 {{- $_ := mergeOverwrite .values.config (dict "engine" (dict "name" "vllm")) -}}
-{{- if or (hasKey .live "plan.yaml") (not (include "paceline.isPinned" .)) -}}
+{{- if or (hasKey .live "plan.yaml") (not .values.digest) -}}
   {{- $_ = set . "plan" (dict "drafter" "none") -}}
 {{- end -}}
 {{- include "paceline.note" (list . "runs vLLM, since it has a device.") -}}

@@ -141,7 +141,7 @@ livenessProbe: {grpc: {port: 9002, service: liveness}, timeoutSeconds: 5, {{ inc
 {{/* A router's `readiness` holds without a verifier, so that clients get 503 instead of a refused connection. */}}
 {{- define "paceline.readiness" -}}
 readinessProbe:
-  grpc: {port: 9002{{ if and (eq .component "router") (not (include "paceline.hasOlderRouters" .root)) }}, service: readiness{{ end }}}
+  grpc: {port: 9002{{ if eq .component "router" }}, service: readiness{{ end }}}
   periodSeconds: 1
   timeoutSeconds: 5
   failureThreshold: 1
@@ -174,10 +174,7 @@ lifecycle:
 cluster_token_file: /etc/paceline/secrets/cluster-token
 metrics_token_file: /etc/paceline/secrets/metrics-token
 health_port: 9002
-{{- /* leave_s is the deprecated name of this key, and a service rejects a configuration that has both. */}}
-{{- if not (hasKey (.values.config | default dict) "leave_s") }}
 drain_timeout_s: {{ .values.drainSeconds }}
-{{- end }}
 {{- if ne $all.tls.mode "none" }}
 tls: {cert_file: /etc/paceline/tls/tls.crt, key_file: /etc/paceline/tls/tls.key, ca_file: /etc/paceline/tls/ca.crt}
 {{- end }}

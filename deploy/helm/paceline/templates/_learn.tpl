@@ -8,7 +8,6 @@ What the pods must agree on for learning, as JSON; empty if it is disabled. Take
 */}}
 {{- define "paceline.learn.plan" -}}
 {{- $plan := dict -}}
-{{- /* `helm upgrade --reuse-values` from an older chart has no `learn`. */ -}}
 {{- if (.Values.learn).enabled -}}
 {{- $learn := .Values.learn -}}
 {{- $verifiers := dict }}{{ $drafts := list }}{{ $eagle3 := list -}}

@@ -13,6 +13,9 @@ The units of all worker pools, without `root`, as a JSON list. Takes the chart's
 {{- end }}
 
 {{- define "paceline.pools.build" -}}
+{{- if toString .Values.image.tag | regexMatch `^v?0\.[0-6]\.` -}}
+  {{- fail (printf "image.tag: expected 0.7.0 or later, as earlier images cannot read this chart's settings; got %s" .Values.image.tag) -}}
+{{- end -}}
 {{- $units := dict "verifier" list "draft" list -}}
 {{- range $component, $pools := dict "verifier" .Values.verifiers "draft" .Values.drafts -}}
   {{- range $pool, $given := $pools -}}
@@ -48,16 +51,6 @@ The units of all worker pools, without `root`, as a JSON list. Takes the chart's
 {{/* Adds a line to Helm's notes. Takes a list of a unit and the text. */}}
 {{- define "paceline.note" -}}
 {{- $_ := set (first .) "notes" (append (first .).notes (last .) | uniq) -}}
-{{- end }}
-
-{{/* Not empty if the tag names a release without `plan` containers and latency targets. Takes the chart's context. */}}
-{{- define "paceline.hasOlderImages" -}}
-{{ toString .Values.image.tag | regexFind `^v?0\.[0-4]\.` }}
-{{- end }}
-
-{{/* Not empty if a unit's image may be another variant or an older release than the chart would choose. */}}
-{{- define "paceline.isPinned" -}}
-{{- if or .values.digest (include "paceline.hasOlderImages" .root) }}true{{ end -}}
 {{- end }}
 
 {{/*

@@ -3,31 +3,13 @@
 {{/* Completes a worker pool's `scaling`. Its own values come first, then those of `pool`, then the planned ones. */}}
 {{- define "paceline.scaling.resolve" -}}
 {{- $scaling := .values.scaling -}}
-{{- $shared := .root.Values.pool.scaling -}}
 {{- $planned := $scaling.planned | default dict -}}
-{{- if include "paceline.scaling.isFromOlderPlan" . -}}
-  {{- $_ := set $planned "max" .given.scaling.max -}}
-  {{- $_ = set . "given" (deepCopy .given) -}}
-  {{- $_ = unset .given.scaling "max" -}}
-  {{- $_ = set $scaling "max" $shared.max -}}
-{{- end -}}
-{{- /* `helm upgrade --reuse-values` keeps the defaults of an older chart, which has no `planned` and a `max` of 8. */ -}}
-{{- if and (not (hasKey $shared "planned")) (eq (int $shared.max) 8) (not (.given.scaling).max) -}}
-  {{- $_ := unset $scaling "max" -}}
-{{- end -}}
 {{- $_ := set $scaling "max" (coalesce $scaling.max $planned.max 8) -}}
 {{- $_ = set $scaling "sessions" (coalesce $scaling.sessions $planned.sessions) -}}
 {{- if kindIs "invalid" $scaling.replicas }}{{ $_ = set $scaling "replicas" 1 }}{{ end -}}
 {{- if and (ne $scaling.owner "fixed") (lt (int $scaling.max) (int $planned.max)) -}}
   {{- include "paceline.note" (list . (printf "has a scaling.max of %v, below the planned %v." $scaling.max $planned.max)) -}}
 {{- end -}}
-{{- end }}
-
-{{/* Not empty if a pool has the values that `paceline plan` wrote up to 0.5, which put its suggestion in `scaling.max`. */}}
-{{- define "paceline.scaling.isFromOlderPlan" -}}
-{{- $own := .given.scaling | default dict -}}
-{{- $hasKeys := and $own.replicas $own.sessions .given.startupSeconds (not $own.planned) -}}
-{{- if and $hasKeys (eq (int64 $own.max) (mul 2 $own.replicas | max 8)) }}true{{ end -}}
 {{- end }}
 
 {{- define "paceline.scaling.check" -}}

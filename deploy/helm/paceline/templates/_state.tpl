@@ -18,21 +18,13 @@
 data-{{ include "paceline.name" . }}-state-0
 {{- end }}
 
-{{/* Not empty if the routers' image has neither `state_redis` nor the health service `readiness`. Takes the chart's context. */}}
-{{- define "paceline.hasOlderRouters" -}}
-{{ toString .Values.image.tag | regexFind `^v?0\.[0-6]\.` }}
-{{- end }}
-
 {{/* Fails unless all routers that can run at once share one state, apart from the cache. Takes the routers' unit. */}}
 {{- define "paceline.state.check" -}}
 {{- $all := .root.Values -}}
 {{- $state := include "paceline.state.values" .root | fromJson -}}
-{{- $isOlder := include "paceline.hasOlderRouters" .root -}}
 {{- range $path, $_ := pick (include "paceline.leaves" .config | fromJson) "shared_rate_limits" "response_store.shared" -}}
-  {{- if not $isOlder -}}
-    {{- $remedy := printf "delete it, or pass --set router.config.%s=null" $path -}}
-    {{- fail (printf "router.config.%s: this setting was removed, as routers always share their state through `state`; %s" $path $remedy) -}}
-  {{- end -}}
+  {{- $remedy := printf "delete it, or pass --set router.config.%s=null" $path -}}
+  {{- fail (printf "router.config.%s: this setting was removed, as routers always share their state through `state`; %s" $path $remedy) -}}
 {{- end -}}
 {{- $apart := "expected a server apart from the cache's, which evicts keys" -}}
 {{- if and (eq $state.mode "external") (eq $all.redis.mode "external") (eq $state.urlSecret $all.redis.urlSecret) -}}
@@ -49,11 +41,7 @@ data-{{ include "paceline.name" . }}-state-0
 {{- else if gt (int $scaling.replicas) 1 -}}
   {{- $several = printf "router.scaling.replicas is %v" $scaling.replicas -}}
 {{- end -}}
-{{- if $isOlder -}}
-  {{- with $several -}}
-    {{- fail (printf "image.tag: expected 0.7.0 or later, whose routers share their state, as %s; got %s" . $all.image.tag) -}}
-  {{- end -}}
-{{- else if not .config.state_redis -}}
+{{- if not .config.state_redis -}}
   {{- if and (not $several) (include "paceline.rollout.surges" .) -}}
     {{- $several = "a rollout starts a second one unless router.strategy.type is Recreate" -}}
   {{- end -}}

@@ -231,7 +231,4 @@ scaling.{{ $key }}: autoscaler.config.goals.{{ $.component }}s.{{ $key }} overri
 {{ $path }}: {{ $.field }}.{{ $path }} overrides it
 {{- end }}
 {{- end }}
-{{- if and (not (.given.scaling).max) (ne (int .values.scaling.max) (int .root.Values.pool.scaling.max)) }}
-scaling.max: 8 may be the default that --reuse-values kept, so the planned limit applies; use --reset-then-reuse-values
-{{- end }}
 {{- end }}

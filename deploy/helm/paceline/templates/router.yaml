@@ -12,7 +12,7 @@ registry: {selector: {{ include "paceline.components" (list .root "verifier,draf
 {{- if ne .root.Values.redis.mode "none" }}
 affinity_redis: ${REDIS_URL}
 {{- end }}
-{{- if not (or (eq (include "paceline.state.mode" .root) "none") (include "paceline.hasOlderRouters" .root)) }}
+{{- if ne (include "paceline.state.mode" .root) "none" }}
 state_redis: ${STATE_REDIS_URL}
 {{- end }}
 {{- if .values.auditClaim }}
@@ -31,10 +31,8 @@ learn_folder: {{ quote .config.folder }}
 {{- end }}
 budget_state_folder: /tmp/budgets  # outlives a container restart; a new pod reads the usage from Redis
 {{- range include "paceline.pools" .root | fromJsonArray }}
-{{- if and (eq .component "verifier") (eq .values.scaling.owner "autoscaler") (not (include "paceline.hasOlderImages" $.root)) }}
-{{- if not (or $.values.digest (toString $.root.Values.image.tag | regexFind `^v?0\.5\.`)) }}{{/* older routers refuse the key */}}
+{{- if and (eq .component "verifier") (eq .values.scaling.owner "autoscaler") }}
 autoscaler_url: http://{{ include "paceline.name" $.root }}-autoscaler:9001
-{{- end }}
 {{- range $goal, $default := dict "ttft_ms" 2000 "itl_ms" 75 }}
 {{- if not (hasKey $.values.config (printf "target_%s" $goal)) }}
 target_{{ $goal }}: {{ dig "goals" $goal $default $.root.Values.autoscaler.config }}
@@ -91,7 +89,7 @@ volumes:
 {{- with .values.waitForWorkersSeconds }}
 initContainers:
   - name: wait-for-workers
-    command: [python, -m, paceline.registry.rollout, --timeout, {{ int . | quote }}, --pod, $(POD_NAME),
+    command: [python, -m, paceline.discovery.rollout, --timeout, {{ int . | quote }}, --pod, $(POD_NAME),
       --selector, {{ include "paceline.components" (list $.root "verifier") | quote }},
       --routers, {{ include "paceline.components" (list $.root "router") | quote }}]
     env:
@@ -222,8 +220,7 @@ spec:
           containers:
             - name: head
               {{- include "paceline.container" . | nindent 14 }}
-              {{- /* With --reuse-values, an older release's values lack the key. */}}
-              {{- $resources := .values.ray.headResources | default .values.resources }}
+              {{- $resources := .values.ray.headResources }}
               {{- include "paceline.resources.check" (list "router.ray.headResources" $resources) }}
               resources: {{ toJson $resources }}
               env:

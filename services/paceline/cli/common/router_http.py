@@ -11,15 +11,13 @@ import httpx
 from paceline.runtime.http.client import create_client
 from paceline.runtime.network_settings import BrokenSetting, settings_hint
 from paceline.terminal.errors import Failure
-from paceline.terminal.tls import url_tls_problem
 
 TIMEOUT_S = 5.0
 DEFAULT_HTTP_URL = "http://127.0.0.1:8000"
 _ERROR_MESSAGES: tuple[tuple[type[Exception], str], ...] = (
-    (httpx.ConnectError, "could not connect"),
     (httpx.ProxyError, "the proxy refused the connection"),
     (httpx.TimeoutException, "timed out"),
-    (httpx.RemoteProtocolError, "the server does not speak HTTP/1; is this the gRPC port?"),
+    (httpx.RemoteProtocolError, "the server does not speak HTTP/1; is this the gRPC port, or one with TLS?"),
     (httpx.UnsupportedProtocol, f"expected a URL such as {DEFAULT_HTTP_URL}"),
     (httpx.InvalidURL, f"expected a URL such as {DEFAULT_HTTP_URL}"),
 )
@@ -63,7 +61,7 @@ class RouterHttp:
             message = next(
                 (text for kind, text in _ERROR_MESSAGES if isinstance(error, kind)), "the connection was lost"
             )
-            if not isinstance(error, httpx.TimeoutException):
-                message = url_tls_problem(self.url, self.tls) or message
+            if isinstance(error, httpx.ConnectError):
+                message = f"could not connect: {error}"
             hint = settings_hint(self.url, error, has_own_authorities=self.tls is not None)
             raise Failure(f"{self.url}{path}: {message}{hint}") from error

@@ -45,7 +45,6 @@ from paceline.terminal.progress import Step, count_progress, percent_progress
 from paceline.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.types import wire
 from paceline.types.errors import Described, InvalidRequest, PacelineError
-from paceline.types.workers import Side
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 
@@ -183,7 +182,7 @@ async def _describe_cache(address: str, trust: Trust) -> pb.CacheDescription:
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 raise BadInput(f"{address}: expected a verifier, got another server") from error
-            raise await worker_failure(address, trust, [Side.VERIFIER], error) from error
+            raise worker_failure(address, trust, error) from error
     return found
 
 

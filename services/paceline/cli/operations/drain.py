@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-from collections.abc import Iterable
 from typing import Any
 
 import click
@@ -13,7 +12,6 @@ from paceline.cli.common.options import POSITIVE
 from paceline.config.common import ClusterTls
 from paceline.runtime.rpc.trust import NO_TLS, VARIABLE, Trust
 from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
-from paceline.terminal.tls import tls_problem
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import Side
 from paceline.v1 import common_pb2 as common
@@ -97,20 +95,18 @@ async def drain(address: str, trust: Trust, timeout_s: float) -> None:
                 if code is grpc.StatusCode.DEADLINE_EXCEEDED:
                     message = f"sessions left after {timeout_s:g} s: {remaining}"
                     raise Failure(f"{address}: {message}; {RPC_ERROR_HINTS[code]}") from error
-                raise await worker_failure(address, trust, stubs, error) from error
+                raise worker_failure(address, trust, error) from error
             else:
                 return
     raise BadInput(f"{address}: expected a verifier or a draft worker, got another server; {_ADDRESS_HINT}")
 
 
-async def worker_failure(address: str, trust: Trust, sides: Iterable[Side], error: grpc.aio.AioRpcError) -> Failure:
-    """Explain a failed call to a worker that was expected to have one of these roles."""
+def worker_failure(address: str, trust: Trust, error: grpc.aio.AioRpcError) -> Failure:
+    """Explain a failed call to a worker."""
     code = error.code()
     message, hint = describe_grpc_error(error.details() or "no response"), RPC_ERROR_HINTS.get(code, "see its log")
-    if code is grpc.StatusCode.UNAVAILABLE:
-        context = trust.certificates.client() if trust.certificates else None
-        if problem := await asyncio.to_thread(tls_problem, address, context, [*map(trust.name_of, sides)]):
-            message, hint = problem, "check --tls and $PACELINE_TLS_DOMAIN" if context else _TLS_HINT
+    if code is grpc.StatusCode.UNAVAILABLE and "TLS" in message:
+        hint = "check --tls and $PACELINE_TLS_DOMAIN" if trust.certificates else _TLS_HINT
     elif code is grpc.StatusCode.UNAUTHENTICATED and "certificate" in message:
         hint = _TLS_HINT
     return Failure(f"{address}: {message}; {hint}")

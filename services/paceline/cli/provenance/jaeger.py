@@ -18,7 +18,6 @@ from paceline.runtime.http.client import create_client
 from paceline.runtime.network_settings import BrokenSetting, settings_hint
 from paceline.telemetry import names
 from paceline.terminal.errors import Failure
-from paceline.terminal.tls import url_tls_problem
 from paceline.types.response_ids import has_nonce, possible_request_ids
 
 TIMEOUT_S = 30.0
@@ -57,8 +56,6 @@ def find_spans(url: str, lookup_id: str, service: str, since: float) -> list[Spa
         except httpx.HTTPStatusError as error:
             problems.append(f"HTTP status {error.response.status_code} from {api} ({error.response.text[:200]!r})")
         except (httpx.HTTPError, httpx.InvalidURL) as error:
-            if problem := url_tls_problem(url):
-                raise Failure(f"{url}: {problem}{settings_hint(url, error)}") from error
             problems.append(repr(error) + settings_hint(url, error))
             break
         except MALFORMED:

@@ -192,6 +192,3 @@ class DrafterKernels(Protocol):
 
     def block_model(self, weights: BlockWeights, table: BlockTable, *, max_blocks: int, int8: bool) -> BlockModel:
         """Pack a block drafter. ``max_blocks`` bounds one call of ``BlockModel.draft``."""
-
-
-Backend = KernelBackend  # deprecated: the released name, which third-party backends import

@@ -1,11 +1,12 @@
 """What ``paceline adapt`` stores for one target: its answers, which later runs reuse, and the run in progress."""
 
-import fcntl
 import hashlib
 import shutil
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+import filelock
 
 from paceline.config.base import StrictConfig
 from paceline.files.atomic import write_atomically
@@ -55,11 +56,11 @@ def open_workspace(folder: Path) -> Iterator[Workspace]:
     """Raises Unavailable if another process has it open."""
     folder.parent.mkdir(0o755, parents=True, exist_ok=True)
     folder.mkdir(PRIVATE, exist_ok=True)
-    with (folder / ".lock").open("ab") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            raise Unavailable("another `paceline adapt` is running for this model; wait for it to end") from error
+    try:
+        lock = filelock.FileLock(folder / ".lock").acquire(blocking=False)
+    except filelock.Timeout as error:
+        raise Unavailable("another `paceline adapt` is running for this model; wait for it to end") from error
+    with lock:
         yield Workspace(folder)
 
 

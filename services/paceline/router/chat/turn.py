@@ -114,19 +114,12 @@ class ChatTurn:
         )
 
     def read_prompt(
-        self,
-        session: SessionSpec,
-        codec: TextCodec,
-        eos: Sequence[int],
-        *,
-        bare_end: bool = False,
-        answer_stops: bool = True,
+        self, session: SessionSpec, codec: TextCodec, eos: Sequence[int], *, answer_stops: bool = True
     ) -> SamplingParams:
         """Find whether the output begins with reasoning. Return the options, with room for that.
 
         Args:
-            bare_end: See ``Budget.of``.
-            answer_stops: False for verifiers that are too old to tell the answer from the reasoning.
+            answer_stops: False for verifiers of release 0.6.0, which cannot tell the answer from the reasoning.
         """
         sampling, markers = session.sampling, self._spec.reasoning
         if markers is None:
@@ -140,9 +133,7 @@ class ChatTurn:
             block = Block.ANSWERING  # a leading newline is the grammar's
         self._block = block
         budget = (
-            Budget.of(self._budget, markers, codec, bare_end=bare_end)
-            if self._budget and self._budget < sampling.max_tokens
-            else None
+            Budget.of(self._budget, markers, codec) if self._budget and self._budget < sampling.max_tokens else None
         )
         stops = self._answer_stops(markers, block, codec) if answer_stops and sampling.stop else None
         self._spec = replace(self._spec, reasoning=markers, budget=budget, answer_stops=stops)

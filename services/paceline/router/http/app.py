@@ -18,7 +18,6 @@ from starlette.types import ASGIApp
 from paceline.config.router import RouterConfig, UnknownFields
 from paceline.router.backend import Backend, listed_models
 from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage
-from paceline.router.http.aliases import ROUND_COUNTER_KEYS, with_aliases
 from paceline.router.http.body import BodyReader
 from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS, COUNT_TOKENS, Endpoint
 from paceline.router.http.generation import GenerationRoutes
@@ -331,10 +330,7 @@ class _Api:
         if self._jaeger_url:
             status["jaeger_url"] = self._jaeger_url
         if caller.admin:  # the counters cover all tenants and reveal worker addresses
-            stats = dict(self._backend.stats())
-            if "rounds" in stats:
-                stats["rounds"] = with_aliases(stats["rounds"], ROUND_COUNTER_KEYS)
-            status |= {"pid": os.getpid(), "stats": stats}
+            status |= {"pid": os.getpid(), "stats": self._backend.stats()}
         return Json(status)
 
     async def neighbours(self, ask: Callable[[], Awaitable[object]], request: HttpRequest) -> ASGIApp:

@@ -4,7 +4,6 @@ from datetime import UTC, datetime
 from typing import Any
 
 from paceline.router.backend import Backend
-from paceline.router.http.aliases import MODEL_KEYS, with_aliases
 from paceline.types.errors import NotFound
 from paceline.types.requests import Model
 
@@ -30,7 +29,7 @@ def model_card(backend: Backend, model: Model, created: int) -> dict[str, Any]:
         "created": created,
         "owned_by": "paceline",
         "max_model_len": model.context_length,  # where vLLM's clients look for it
-        "paceline": with_aliases(details, MODEL_KEYS),
+        "paceline": details,
     }
 
 

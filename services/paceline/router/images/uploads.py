@@ -6,10 +6,11 @@ An image is decoded only once it has its turn at a verifier, so a verifier that 
 import asyncio
 import math
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
+
+from cachetools import LRUCache
 
 from paceline.router.rounds.workers.table import KnownVerifier, Workers
 from paceline.runtime.threads.shares import FairSemaphore
@@ -74,7 +75,7 @@ class ImageUploads:
         self._pool = pool
         self._workers = workers
         self._link = link
-        self._prepared: OrderedDict[tuple[str, str, str], PreparedImage] = OrderedDict()  # least recently used first
+        self._prepared: LRUCache[tuple[str, str, str], PreparedImage] = LRUCache(MAX_PREPARED)
         self._clock = clock
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._lanes: dict[str, _Lane] = {}  # by address
@@ -85,7 +86,6 @@ class ImageUploads:
         assert model.images is not None, model.model_id
         key = cache_scope, model.images.fingerprint, image.data_digest
         if key in self._prepared:
-            self._prepared.move_to_end(key)
             return self._prepared[key]._replace(duration_s=0.0)
         if not image.data:
             problem = "Could not process image: this server fetches no URL and stores no file"
@@ -95,8 +95,6 @@ class ImageUploads:
         prepared = await self._put_anywhere(image, model, cache_scope)
         prepared = prepared._replace(duration_s=time.monotonic() - started_s)
         self._prepared[key] = prepared
-        if len(self._prepared) > MAX_PREPARED:
-            self._prepared.popitem(last=False)
         return prepared
 
     async def send_missing(self, verifier: KnownVerifier, cache_scope: str, images: Sequence[PromptImage]) -> None:

@@ -47,7 +47,6 @@ class CreditGrants:
             is_update=is_update,
             round_spans=self._round_spans,
             max_head_drafts=session.max_head_drafts,
-            takes_columns=True,
             max_lookup_drafts=session.max_lookup_drafts,
         )
         self._state.actions.verifies[session.verifier.worker].append(task)

@@ -1,14 +1,14 @@
 """An SQLite file that the routers of one machine share, and that the first of them to find it corrupt replaces."""
 
-import fcntl
 import logging
-import math
 import sqlite3
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
+
+import filelock
 
 from paceline.router.tenants.host_files import CORRUPT_MARK, PART_SUFFIXES, delete_abandoned
 from paceline.runtime.reloader import file_signature
@@ -18,7 +18,6 @@ log = logging.getLogger(__name__)
 
 
 FILE_ERRORS = (OSError, ValueError, sqlite3.Error)
-_LOCK_RETRY_S = 0.01
 # The statements are fixed, so all but the first two mean a damaged header or another program's schema.
 _CORRUPTION_CODES = {
     sqlite3.SQLITE_CORRUPT,
@@ -136,18 +135,9 @@ class SqliteFile:
         action = f"moved it to {kept.name}" if self._keep_corrupt else "deleted it"
         log.error("%s is corrupt (%s); %s and started a new one", self._path, reason, action)
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        """Keep other routers from opening or replacing the file."""
-        with self._path.with_suffix(".lock").open("ab") as file:
-            for _ in range(math.ceil(self._timeout_s / _LOCK_RETRY_S)):
-                with suppress(BlockingIOError):
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    break
-                time.sleep(_LOCK_RETRY_S)
-            else:
-                raise TimeoutError(f"another router holds {file.name}")
-            yield
+    def _locked(self) -> filelock.BaseFileLock:
+        """Keep other routers from opening or replacing the file. Entering the lock may raise TimeoutError."""
+        return filelock.FileLock(self._path.with_suffix(".lock"), self._timeout_s)
 
     def _disconnect(self) -> None:
         if self._database is not None:

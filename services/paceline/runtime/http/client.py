@@ -1,6 +1,7 @@
 """Creates httpx clients that follow ``network_settings``, and whose requests have bounded timeouts.
 
 Left to itself, httpx reads every proxy and certificate variable when a client is created, and fails if any is unusable.
+It also sends requests for this machine to a proxy, and ignores networks in ``no_proxy``.
 """
 
 import contextlib

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import click
 
@@ -14,7 +14,7 @@ from paceline.config.base import StrictConfig
 from paceline.config.loading import field_help
 from paceline.config.variables import misspelt_variables
 from paceline.runtime.programs import process
-from paceline.runtime.programs.arguments import Command, redirect_deprecation_warnings
+from paceline.runtime.programs.arguments import Command
 from paceline.runtime.programs.key_log import ignore_unwritable_key_log
 from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
 from paceline.types.errors import InvalidRequest
@@ -38,6 +38,10 @@ class ServiceOptions:
     ports_held: bool
 
 
+def _service_options(overrides: Sequence[str], *, insecure: bool = False, **options: Any) -> ServiceOptions:
+    return ServiceOptions(overrides=("insecure=true", *overrides) if insecure else overrides, **options)
+
+
 def service_command(service: str, description: str, kind: type[StrictConfig]) -> Command:
     """Build ``python -m paceline.SERVICE`` for the configuration schema ``kind``. It returns ServiceOptions."""
     params: list[click.Parameter] = [
@@ -52,16 +56,13 @@ def service_command(service: str, description: str, kind: type[StrictConfig]) ->
         click.Option(["--ports-held"], is_flag=True, help="Bind to ports that the parent process has reserved."),
     ]
     if "insecure" in kind.model_fields:
-        params.append(
-            click.Option(["--insecure"], is_flag=True, expose_value=False, help="Same as --set insecure=true.")
-        )
+        params.append(click.Option(["--insecure"], is_flag=True, help="Same as --set insecure=true."))
     return Command(
         f"python -m paceline.{service}",
         params=params,
-        callback=ServiceOptions,
+        callback=_service_options,
         help=description,
         epilog="Configuration fields:\n\n" + field_help(kind),
-        shorthands={"--insecure": ["--set", "insecure=true"]},
     )
 
 
@@ -79,7 +80,6 @@ def init_service(
     ignore_unwritable_key_log()
     options: ServiceOptions = service_command(service, description, kind).run(arguments)
     set_up_logging(level, log_format)
-    log_deprecation_warnings()
     for warning in misspelt_variables(os.environ):
         logging.getLogger("paceline").warning(warning)
     if options.parent_pid:
@@ -91,10 +91,6 @@ def set_up_logging(level: int = logging.INFO, log_format: str = _LOG_FORMAT) -> 
     handler = logging.StreamHandler()
     handler.addFilter(ErrorRateLimitFilter())
     logging.basicConfig(level=level, handlers=[handler], format=log_format)
-
-
-def log_deprecation_warnings() -> None:
-    redirect_deprecation_warnings(logging.getLogger("paceline").warning)
 
 
 def report_error(error: Exception) -> int:

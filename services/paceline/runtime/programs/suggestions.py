@@ -1,11 +1,11 @@
-"""Adds the nearest match to click's errors for an unknown command or option."""
+"""Suggests Paceline's command for another tool's verb. Click itself suggests corrections of typos."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import click
 
-from paceline.config.spelling import either, misspelt, nearest
+from paceline.config.spelling import either
 
 # Other tools' verbs, with the commands that do their job. Each group offers those that it has.
 _SYNONYMS = {
@@ -26,43 +26,19 @@ _SYNONYMS = {
 
 
 @contextmanager
-def suggesting(arguments: Sequence[str]) -> Iterator[None]:
-    """Reword the errors of a block that parses ``arguments``."""
+def suggesting_synonyms() -> Iterator[None]:
+    """Reword the block's error for an unknown command."""
     try:
         yield
     except click.NoSuchCommand as error:
-        if error.ctx is None or not (commands := _similar_commands(error.command_name, error.ctx)):
+        if error.ctx is None or not (commands := _synonyms(error.command_name, error.ctx)):
             raise
         question = either([f"`{error.ctx.command_path} {command}`" for command in commands])
-        raise click.NoSuchCommand(
-            error.command_name, f"{error.message} Did you mean {question}?", ctx=error.ctx
-        ) from None
-    except click.NoSuchOption as error:
-        if error.ctx is None or not (option := _similar_option(error.option_name, arguments, error.ctx)):
-            raise
-        raise click.NoSuchOption(error.option_name, f"{error.message} Did you mean {option}?", ctx=error.ctx) from None
+        raise click.UsageError(f"{error.message} Did you mean {question}?", error.ctx) from None
 
 
-def _similar_commands(word: str, ctx: click.Context) -> list[str]:
+def _synonyms(word: str, ctx: click.Context) -> list[str]:
     assert isinstance(ctx.command, click.Group)
-    names = ctx.command.list_commands(ctx)
-    known = {*names, "--help", "--version"}
-    offers = {
-        verb: offered
-        for verbs, commands in _SYNONYMS.items()
-        if (offered := [command for command in commands if command.split()[0] in known])
-        for verb in verbs
-    }
-    offers |= {name: [name] for name in names}
-    if word in offers:
-        return offers[word]
-    match = misspelt(word, names) or misspelt(word, offers) or nearest(word, names)
-    return offers[match] if match else []
-
-
-def _similar_option(name: str, arguments: Sequence[str], ctx: click.Context) -> str | None:
-    if not name.startswith("--"):  # click reports -model as -m
-        name = next((word.partition("=")[0] for word in arguments if word.startswith(name)), name)
-    options = [option for option in ctx.command.get_params(ctx) if isinstance(option, click.Option)]
-    shown = [option for option in options if not option.hidden]
-    return nearest(name, [known for option in shown for known in (*option.opts, *option.secondary_opts)])
+    known = {*ctx.command.list_commands(ctx), "--help", "--version"}
+    commands = next((commands for verbs, commands in _SYNONYMS.items() if word in verbs), ())
+    return [command for command in commands if command.split()[0] in known]

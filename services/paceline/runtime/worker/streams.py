@@ -43,7 +43,6 @@ class RouterStream(ABC):
     def __init__(self, max_unsent: int = MAX_UNSENT) -> None:
         self.router_id = ""  # set by the first message
         self.num_received_tasks = 0
-        self.takes_columns = False  # false for a router of release 0.4.0 or earlier
         self.failure: Exception | None = None  # set if the stream ended abnormally
         self._unsent: asyncio.Queue[Any] = asyncio.Queue(max_unsent + 1)
         self._max_unsent = max_unsent

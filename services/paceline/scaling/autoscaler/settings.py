@@ -23,8 +23,6 @@ class ScaledPool(StrictConfig):
 class AutoscalerConfig(StrictConfig):
     """Configuration of the autoscaler for one verifier pool and one draft pool."""
 
-    alias_scope = "autoscaler"
-
     verifiers: ScaledPool = ScaledPool()
     drafts: ScaledPool = ScaledPool()
     router_metrics: str = ""

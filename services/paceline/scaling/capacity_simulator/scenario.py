@@ -25,8 +25,6 @@ class Incident(StrictConfig):
 class Scenario(StrictConfig):
     """A cluster and the workload to run on it."""
 
-    alias_scope = "scenario"
-
     workload: Workload = Workload()
     profile: Profile = Profile()
     goals: Goals = Goals()

@@ -8,7 +8,6 @@ from typing import Any
 
 from pydantic import Field
 
-from paceline.config.aliases import rename_overrides
 from paceline.config.loading import build
 from paceline.config.values import Override
 from paceline.files.strict_yaml import Node
@@ -40,9 +39,7 @@ class Sweep(Scenario):
             for key, value in zip(self.sweep, combination, strict=True):
                 changes = dict(value) if isinstance(value, dict) else {key: value}
                 names.append(f"{key}={changes.pop('name', None) or json.dumps(value, default=str)}")
-                current_keys = rename_overrides(self.alias_scope, list(map(str, changes)))
-                for dotted, new_value in zip(current_keys, changes.values(), strict=True):
-                    overrides.append(Override(dotted, Node.of(new_value, "sweep")))
+                overrides += [Override(str(name), Node.of(change, "sweep")) for name, change in changes.items()]
             yield " ".join(names) or "as given", build(Scenario, base, overrides)
 
     def cheapest(self, results: Mapping[str, SimulationResult]) -> str | None:

@@ -10,5 +10,4 @@ from paceline.types.wire.columns import *  # noqa: F403
 from paceline.types.wire.common import *  # noqa: F403
 from paceline.types.wire.draft import *  # noqa: F403
 from paceline.types.wire.features import *  # noqa: F403
-from paceline.types.wire.legacy import *  # noqa: F403
 from paceline.types.wire.verifier import *  # noqa: F403

@@ -1,7 +1,7 @@
 """Conversions of batches of tasks and proposals.
 
 The rounds of a batch mostly share their settings. Each run of such rounds is sent as the first one's full record, with
-columns for the others. An older peer gets runs of one.
+columns for the others.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import Any
 
 from paceline.types.draft_tree import Commits, Trees
+from paceline.types.errors import InvalidRequest
 from paceline.types.messages import (
     DIGEST_BYTES,
     NO_TRACE,
@@ -21,7 +22,14 @@ from paceline.types.messages import (
     Trace,
     VerifyTask,
 )
-from paceline.types.wire.columns import read_proposers, require_equal_lengths, to_commits, to_trees, write_proposers
+from paceline.types.wire.columns import (
+    from_trees,
+    read_proposers,
+    require_equal_lengths,
+    to_commits,
+    to_trees,
+    write_proposers,
+)
 from paceline.types.wire.common import from_confidence, require
 from paceline.types.wire.draft import from_draft_result, from_draft_task, to_draft_result, to_draft_task
 from paceline.types.wire.verifier import from_verify_task, to_verify_task
@@ -45,7 +53,7 @@ def to_verify_batch(router_id: str, parts: Sequence[VerifyTask | Trees]) -> veri
             to_trees(part, batch.tree_columns.add())
         else:
             tasks.append(part)
-    for first, *others in _runs(tasks, _verify_task_settings, as_columns=True):
+    for first, *others in _runs(tasks, _verify_task_settings):
         message = to_verify_task(first, batch.tasks.add())
         if others:
             more = message.more
@@ -75,7 +83,6 @@ def read_verify_tasks(message: verifier_pb2.VerifyTask) -> list[VerifyTask]:
             first.is_update,
             first.round_spans,
             first.max_head_drafts,
-            first.takes_columns,
             first.max_lookup_drafts,
         )
         for fence, proposal, trace in zip(fences, proposals, traces, strict=True)
@@ -83,17 +90,15 @@ def read_verify_tasks(message: verifier_pb2.VerifyTask) -> list[VerifyTask]:
     return [first, *others]
 
 
-def to_draft_batch(
-    router_id: str, parts: Sequence[DraftTask | Commits], *, as_columns: bool = True
-) -> draft_pb2.DraftBatch:
-    batch = draft_pb2.DraftBatch(router_id=router_id, takes_columns=as_columns)
+def to_draft_batch(router_id: str, parts: Sequence[DraftTask | Commits]) -> draft_pb2.DraftBatch:
+    batch = draft_pb2.DraftBatch(router_id=router_id, takes_columns=True)
     tasks = []
     for part in parts:
         if isinstance(part, Commits):
             to_commits(part, batch.commits.add())
         else:
             tasks.append(part)
-    for first, *others in _runs(tasks, _draft_settings, as_columns=as_columns):
+    for first, *others in _runs(tasks, _draft_settings):
         message = to_draft_task(first, batch.tasks.add())
         if others:
             more = message.more
@@ -140,8 +145,8 @@ def read_draft_tasks(message: draft_pb2.DraftTask) -> list[DraftTask]:
     return [first, *others]
 
 
-def write_draft_results(results: Sequence[DraftResult], into: draft_pb2.DraftBatchResult, *, as_columns: bool) -> None:
-    for first, *others in _runs(results, _result_settings, as_columns=as_columns):
+def write_draft_results(results: Sequence[DraftResult], into: draft_pb2.DraftBatchResult) -> None:
+    for first, *others in _runs(results, _result_settings):
         message = to_draft_result(first)
         if others:
             proposals = [result.outcome for result in others if isinstance(result.outcome, Proposal)]
@@ -164,6 +169,17 @@ def read_draft_results(message: draft_pb2.DraftResult) -> list[DraftResult]:
     return [first, *others]
 
 
+def read_trees(batch: draft_pb2.DraftBatchResult | verifier_pb2.VerifyBatch, warn: Callable[..., None]) -> list[Trees]:
+    """Malformed trees are left out, which costs only their drafts."""
+    decoded = []
+    for columns in batch.tree_columns[:]:
+        try:
+            decoded.append(from_trees(columns))
+        except InvalidRequest as error:
+            warn("ignoring malformed draft trees: %s", error)
+    return decoded
+
+
 def count_tasks(batch: draft_pb2.DraftBatch | verifier_pb2.VerifyBatch) -> int:
     return sum(1 + len(task.more.fences.session_ids) for task in batch.tasks[:])
 
@@ -178,9 +194,9 @@ def _result_settings(result: DraftResult) -> object:
     return result.fence.incarnation, result.timing, result.prefill_us, result.prefill_deferred
 
 
-def _runs[T](records: Sequence[T], settings: Callable[[T], object], *, as_columns: bool) -> list[list[T]]:
+def _runs[T](records: Sequence[T], settings: Callable[[T], object]) -> list[list[T]]:
     """For a record that must stand alone, ``settings`` returns a value that equals no other."""
-    if not as_columns or len(records) <= 1:
+    if len(records) <= 1:
         return [[record] for record in records]
     return [list(run) for _, run in groupby(records, settings)]
 

@@ -107,7 +107,6 @@ def from_verdicts(message: verifier_pb2.VerdictColumns) -> list[VerifyResult]:
             drafter,
             0,  # cached
             tree_id,
-            0,  # tree_proposer
             proposer,
             confidences,
         )

@@ -270,7 +270,6 @@ def from_fence(message: common_pb2.Fence, *, needs_digest: bool = True) -> Fence
 
 
 def to_open(opening: SessionOpen) -> common_pb2.SessionOpen:
-    # The variants have their own field, because older draft workers would propose the separator.
     prediction = opening.prediction
     num_given = prediction.index(PREDICTION_SEPARATOR) if PREDICTION_SEPARATOR in prediction else len(prediction)
     return common_pb2.SessionOpen(
@@ -358,9 +357,11 @@ def from_finish(message: common_pb2.Finish) -> Finish:
     )
 
 
-def check_protocol(version: str) -> None:
+def check_protocol(version: str, *, takes_columns: bool) -> None:
     if version != PROTOCOL_VERSION:
         raise Unsupported("protocol_version", got=version, hint=f"this router speaks {PROTOCOL_VERSION}")
+    if not takes_columns:  # it would silently ignore most rounds of a batch
+        raise Unsupported("protocol_version", problem="the worker is of release 0.4.0 or earlier", hint="upgrade it")
 
 
 def to_vocabulary(digest: VocabularyDigest) -> common_pb2.VocabularyDigest:

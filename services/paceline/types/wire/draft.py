@@ -122,11 +122,11 @@ def from_drafter(message: draft_pb2.DrafterDescription, *, is_learned: bool = Fa
 
 def from_draft_description(message: draft_pb2.DraftDescription) -> DraftInfo:
     """Raises Unsupported if the worker speaks another protocol."""
-    check_protocol(message.protocol_version)
+    check_protocol(message.protocol_version, takes_columns=message.takes_columns)
     return DraftInfo(
-        **select(message, ("incarnation", "sampler_version", "fallback_drafter", "takes_cache_salt")),
+        **select(message, ("incarnation", "sampler_version", "fallback_drafter")),
         **select(message.limits, ("max_sessions", "max_draft_tokens")),
         drafters=tuple(map(from_drafter, message.drafters)),
-        default_drafter=message.preferred_drafter or message.default_drafter,
+        default_drafter=message.preferred_drafter,
         resources=from_resources(message.resources),
     )

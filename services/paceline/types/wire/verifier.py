@@ -47,11 +47,18 @@ from paceline.types.workers import CacheTier, CacheUsage, HeadInfo, TierCapacity
 from paceline.v1 import common_pb2, verifier_pb2
 
 _SOURCES = {int(source): source for source in TokenSource}
-_VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict, excluding="verified_leaves")
+_VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict)
 _MODEL_FIELDS = ("model_id", "fingerprint", "numerics_class", "vocab_size", "context_length", "tokenizer_fingerprint")
 _CAPABILITY_FIELDS = ("engine", "identical_text", "drafts_in_prefill")
 _IMAGE_FIELDS = scalar_fields(verifier_pb2.ImageSupport)
-_UNDECLARED = Capabilities(unsupported_options=DECLARED_OPTIONS)
+# A router of release 0.6.0 sends requests with these only to a verifier that declares them.
+_OPTIONS_OF_0_6 = (
+    "cache_salt",
+    "grammar.forced_token_ids",
+    "include_stop_str_in_output",
+    "skip_special_tokens",
+    "stop.special_tokens",
+)
 _step_values = attrgetter(*StepReport.__match_args__[:-1])  # in constructor order, without the curve
 
 
@@ -64,7 +71,7 @@ def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None
     message.proposer_model_id = proposal.proposer_model_id
     message.features_later = task.features_later
     message.max_head_drafts = task.max_head_drafts
-    message.takes_columns = task.takes_columns
+    message.takes_columns = True
     message.max_lookup_drafts = task.max_lookup_drafts
     if task.credit > 1 or task.is_update:
         message.credit, message.is_update, message.round_spans = task.credit, task.is_update, task.round_spans
@@ -95,7 +102,6 @@ def from_verify_task(message: verifier_pb2.VerifyTask) -> VerifyTask:
         message.is_update,
         message.round_spans,
         message.max_head_drafts,
-        message.takes_columns,
         message.max_lookup_drafts,
     )
 
@@ -221,7 +227,7 @@ def to_capabilities(capabilities: Capabilities) -> verifier_pb2.Capabilities:
     return verifier_pb2.Capabilities(
         **select(capabilities, _CAPABILITY_FIELDS),
         unsupported_options=sorted(capabilities.unsupported_options),
-        declared_options=sorted(DECLARED_OPTIONS - capabilities.unsupported_options),
+        declared_options=sorted((*_OPTIONS_OF_0_6, *DECLARED_OPTIONS - capabilities.unsupported_options)),
     )
 
 
@@ -235,20 +241,19 @@ def from_capabilities(message: verifier_pb2.Capabilities) -> Capabilities:
 
 def from_verifier_description(message: verifier_pb2.VerifierDescription) -> VerifierInfo:
     """Raises Unsupported if the worker speaks another protocol."""
-    check_protocol(message.protocol_version)
+    check_protocol(message.protocol_version, takes_columns=message.takes_columns)
     model = message.model
     return VerifierInfo(
-        **select(message, ("incarnation", "sampler_version", "codec_fingerprint", "has_draft_buffers")),
+        **select(message, ("incarnation", "sampler_version", "codec_fingerprint", "max_credit")),
         **select(model, _MODEL_FIELDS),
         **select(message.limits, ("max_sessions", "max_draft_tokens", "kv_tokens")),
         eos_token_ids=tuple(model.eos_token_ids),
         cost_curve=tuple((point.tokens, point.seconds) for point in message.cost_curve),
         projectors=tuple(message.projectors),
         vocabulary=from_vocabulary(model.vocabulary),
-        capabilities=from_capabilities(message.capabilities) if message.HasField("capabilities") else _UNDECLARED,
+        capabilities=from_capabilities(message.capabilities),
         resources=from_resources(message.resources),
         images=ImageSupport(**select(message.images, _IMAGE_FIELDS)) if message.HasField("images") else None,
         text_only_reason=message.text_only_reason or TEXT_ONLY,
-        max_credit=message.max_credit or 1,
         head=HeadInfo(message.head.model_id, message.head.fingerprint) if message.HasField("head") else None,
     )

@@ -307,7 +307,7 @@ class DelegatingVerifier(Verifier):
                 pending.use_forced_drafts(drafts)
             elif not pending.proposal.tokens:
                 row = TreeRow(chosen.tree_id, proposer=chosen.proposer)
-                pending.use_chain(Chain(drafts, chosen.confidences[: len(drafts)], row, chosen.row_index))
+                pending.use_chain(Chain(drafts, chosen.confidences[: len(drafts)], row))
         return judge(pending.drafts[: output.width], tokens)
 
     def _keep_features(self, session: VerifierSession, step: StepFeatures, end: int) -> None:

@@ -58,7 +58,6 @@ def is_drafted_ahead(router):
         ("", "ahead", "mode=auto verification=rejection", False),
         ("", "", "mode=auto", False),
         ("", "ahead host=v", "mode=auto", False),
-        ("buffers=no", "ahead", "mode=auto", False),
         ("credit=1", "ahead", "mode=auto", False),
     ],
 )
@@ -74,13 +73,6 @@ def test_rounds_after_a_failover_are_recorded_with_the_new_verifier(router, fact
     play(router, TREE, *FAILOVER, "verdict s 5 on")
     assert facts[-1].pairing.verifier_incarnation == "w#1"
     assert facts[-1].pairing.draft_incarnation == "a#1"
-
-
-def test_a_failover_to_an_older_verifier_ends_drafting_ahead(router):
-    play(router, f"verifier w {VERIFIER} buffers=no", "lost v", "opened s")
-    assert router.play(TREE) == []
-    play(router, "verdict s 5")
-    assert not router.draft_requests["s"][1].tree_interval_us
 
 
 @pytest.mark.parametrize("withdrawal", ["draining a", "lost a", "guardrail 0"])

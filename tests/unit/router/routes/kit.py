@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 
 from paceline.config.router import AuditConfig, RouterConfig
 from paceline.router.tenants.auth import OPEN, load_keys
+from paceline.types.capabilities import Capabilities
 
 from tests.scripted_model import frontend
 from tests.unit.router.router_workers import ScriptedVerifier, VerifierScript
@@ -25,7 +26,7 @@ def key_of(tenant):
 
 @asynccontextmanager
 async def verifiers(big_capabilities=None, **small_script):
-    big = ScriptedVerifier(VerifierScript(model_id="big", capabilities=big_capabilities))
+    big = ScriptedVerifier(VerifierScript(model_id="big", capabilities=big_capabilities or Capabilities()))
     small = ScriptedVerifier(VerifierScript(model_id="small", **small_script), "t-2")
     await big.start()
     await small.start()

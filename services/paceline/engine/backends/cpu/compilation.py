@@ -10,7 +10,6 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from paceline.config.aliases import getenv
 from paceline.engine.backends.cpu.variants import KERNELS_ENV, Variant, runnable
 from paceline.engine.hardware import processor
 from paceline.engine.loader import cache_folder, subprocesses
@@ -23,7 +22,7 @@ _MAX_SILENCE_S = 10.0
 
 def permitted_variants() -> list[Variant]:
     """Return the variants that this processor runs and ``PACELINE_KERNELS`` allows, best first."""
-    forced = getenv(KERNELS_ENV)
+    forced = os.environ.get(KERNELS_ENV, "")
     return [variant for variant in runnable(processor().flags) if forced in {"", variant.name}]
 
 

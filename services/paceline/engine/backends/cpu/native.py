@@ -17,7 +17,6 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from paceline.config.aliases import getenv
 from paceline.engine.backends.cpu import amx, openmp
 from paceline.engine.backends.cpu.compilation import compiled_library, permitted_variants
 from paceline.engine.backends.cpu.team import ThreadTeam
@@ -312,7 +311,7 @@ def find(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kern
     if device.type != "cpu" or dtype not in _NAMES:
         unsupported = str(dtype).removeprefix("torch.") if device.type == "cpu" else device.type
         return FallbackReason(f"the CPU kernels do not support {unsupported}", "on a CPU, use bfloat16 or float32")
-    forced = getenv(KERNELS_ENV)
+    forced = os.environ.get(KERNELS_ENV, "")
     if forced == "torch":
         return FallbackReason(f"{KERNELS_ENV}=torch disables the CPU kernels", f"unset {KERNELS_ENV}")
     if dtype != torch.bfloat16 and numerics == AUTO:

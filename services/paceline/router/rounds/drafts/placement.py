@@ -205,10 +205,9 @@ class DraftPlacement:
 
     def _select_drafter(self, session: Session, name: str, now: float) -> tuple[KnownDraftWorker, DrafterInfo] | None:
         deprioritised = self._steering.deprioritised(session.session_id)
-        salted = bool(session.spec.cache_salt)
         verifier = self._state.model_of(session)
         probe_at = now if session.pricing is None else None  # a session that has moved is not put at risk again
-        found = self._state.workers.select_drafter(verifier, name, deprioritised, salted=salted, probe_at=probe_at)
+        found = self._state.workers.select_drafter(verifier, name, deprioritised, probe_at=probe_at)
         if found is None or not self._steering.versions:
             return found
         worker, drafter = found

@@ -80,7 +80,7 @@ class Relay:
             verifier = session.verifier
             if session.draining_lease is not None and self._is_up(session.draining_lease):
                 verifier = session.draining_lease  # it keeps the session if the migration fails
-            if verifier is None or not verifier.incarnation or not session.model.has_draft_buffers:
+            if verifier is None or not verifier.incarnation:
                 continue
             by_verifier[verifier.worker][row] = verifier.epoch
             if trees.tokens[row]:

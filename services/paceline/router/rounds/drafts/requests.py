@@ -113,7 +113,7 @@ def usable_proposal(session: Session, lease: Lease, proposal: Proposal) -> Propo
     proposal = truncate_to_vocab(proposal, session.model.vocab_size)
     if len(proposal.tokens) > lease.limits.max_k:  # a guardrail has lowered it since the request
         proposal = proposal.prefix(lease.limits.max_k)
-    for model_id, max_k in lease.limits.by_proposer:  # an older worker ignores these limits
+    for model_id, max_k in lease.limits.by_proposer:  # likewise
         if model_id == proposal.proposer_model_id:
             proposal = proposal.prefix(max_k)
     if session.pricing is None or not session.is_auto:

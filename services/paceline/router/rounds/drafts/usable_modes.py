@@ -24,8 +24,7 @@ def mode_choice(session: Session, draft_worker: str, drafter: DrafterInfo, state
 def _can_use_trees(session: Session, drafter: DrafterInfo, state: RoundsState) -> bool:
     if not drafter.drafts_ahead or drafter.needs_features or session.spec.sampling.rejects:
         return False
-    verifier = state.model_of(session)
-    return verifier.has_draft_buffers and min(state.policy.credit, verifier.max_credit) > 1
+    return min(state.policy.credit, state.model_of(session).max_credit) > 1
 
 
 def _may_draft_ahead(verifier: str, draft_worker: str, drafter: DrafterInfo, state: RoundsState) -> bool:

@@ -71,7 +71,6 @@ class SessionSpec:
     domain: str = ""
     prediction: tuple[int, ...] = ()  # the output that the client expects
     rewritten_prompt: tuple[int, ...] = ()  # see SessionOpen
-    special_stops: tuple[str, ...] = ()  # the special tokens that its stop strings depend on
     cache_salt: str = ""  # see ``digest_cache_salt``
     history_owner: str = ""  # see ``Request``
     retry_number: int = 0  # earlier calls that may have opened this session, at epochs that the client never saw
@@ -112,7 +111,7 @@ class Session:
         self.session_id = spec.session_id
         self.is_auto = spec.speculation.mode is SpeculationMode.AUTO
         self.max_seq_len = len(spec.prompt) + spec.sampling.max_tokens
-        self.required_options = required_options(spec.sampling, spec.cache_salt, spec.special_stops)
+        self.required_options = required_options(spec.sampling)
         if spec.images:
             self.required_options[IMAGES] = len(spec.images)
         self.model = model  # from its current verifier, or from a candidate before placement

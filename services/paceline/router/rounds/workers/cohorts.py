@@ -289,7 +289,7 @@ class Cohorts:
         num_waiting: int = 0,
         learned_curve: Sequence[tuple[int, float]] = (),
     ) -> None:
-        """Adopt the verifier's curve. Between its reports, or if it is too old to send any, follow only the level."""
+        """Adopt the verifier's curve. Between its reports, follow only the level."""
         self._num_waiting = self._num_waiting[1], num_waiting
         self._costs = None
         if num_sessions <= 0 or num_rows <= 0:

@@ -4,6 +4,8 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
+from cachetools import FIFOCache
+
 from paceline.placement.load import Prefill, VerifierLoad
 from paceline.router.rounds.workers.cohorts import DEADLINE_SLACK_S
 from paceline.router.rounds.workers.membership import Membership
@@ -147,8 +149,8 @@ class Workers:
         self.verifiers: dict[str, KnownVerifier] = {}
         self.draft_workers: dict[str, KnownDraftWorker] = {}
         self.membership = Membership()
-        self._departed: dict[str, KnownVerifier] = {}  # the last verifier forgotten, by model
-        self._model_digests: dict[str, str] = {}  # by numerics class, of present and earlier verifiers
+        self._departed: FIFOCache[str, KnownVerifier] = FIFOCache(MAX_DEPARTED_MODELS)  # the last one, by model
+        self._model_digests: FIFOCache[str, str] = FIFOCache(MAX_NUMERICS_CLASSES)  # by numerics class
         self._draft_deadline_s = draft_deadline_s or DEADLINE_SLACK_S
         self._breaker_max_s = breaker_max_s
         self._shared: dict[tuple[str, str], bool] = {}  # caches ``share_processor`` until the workers change
@@ -163,8 +165,6 @@ class Workers:
         self.verifiers[address] = KnownVerifier(address, info, router_id, last_seen_at=now)
         self._shared.clear()
         self._model_digests[info.numerics_class] = info.model_digest
-        if len(self._model_digests) > MAX_NUMERICS_CLASSES:
-            del self._model_digests[next(iter(self._model_digests))]
 
     def resumed_model_digest(self, resume: Resume | None) -> str:
         """Return the digest of the model that began an output, or an empty string if it is not known."""
@@ -199,8 +199,6 @@ class Workers:
         worker = self.by_side(side).pop(address, None)
         if isinstance(worker, KnownVerifier):
             self._departed[worker.info.model_id] = worker
-            if len(self._departed) > MAX_DEPARTED_MODELS:
-                del self._departed[next(iter(self._departed))]
 
     def num_up(self, side: Side) -> int:
         return sum(worker.up for worker in self.by_side(side).values())
@@ -256,7 +254,6 @@ class Workers:
         drafter_name: str,
         deprioritised: Collection[str] = (),
         *,
-        salted: bool = False,
         probe_at: float | None = None,
     ) -> tuple[KnownDraftWorker, DrafterInfo] | None:
         """Pick a draft worker and drafter that fit the verifier. ``deprioritised`` models are a last resort.
@@ -269,7 +266,6 @@ class Workers:
             for worker in self.draft_workers.values()
             if worker.serving
             and worker.has_capacity
-            and (worker.info.takes_cache_salt or not salted)
             and (drafter := worker.info.drafter_for(drafter_name, verifier)) is not None
         ]
 
@@ -298,10 +294,6 @@ class Workers:
 
     def takes_images(self, model_id: str) -> bool:
         return bool(self._known(model_id, [IMAGES]))
-
-    def all_support(self, model_id: str, option: str) -> bool:
-        """Return whether every verifier to which a session of the model could move supports the option."""
-        return all(verifier.info.capabilities.supports([option]) for verifier in self.serving(model_id))
 
     def serving(
         self, model_id: str, max_seq_len: int = 0, options: Collection[str] = (), accepts: Accepts = _accept_any

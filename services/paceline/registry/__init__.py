@@ -1,1 +1,0 @@
-"""Entry point of the rollout check, which lives in ``paceline.discovery``."""
