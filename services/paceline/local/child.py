@@ -25,7 +25,7 @@ from paceline.runtime.programs.command import EXIT_RETRY
 from paceline.runtime.programs.process import ReadyLine, parse_address, parse_notice, parse_ready
 from paceline.runtime.programs.pulse import FROZEN_TIMEOUT_S, wait_until_frozen
 from paceline.runtime.programs.stop_order import SUPERVISOR_VARIABLE, StopPipe
-from paceline.types.errors import InvalidRequest, Unavailable
+from paceline.types.errors import InvalidRequest, StartFailed
 
 POLL_S = 0.05
 TAIL_BYTES = 8192
@@ -50,17 +50,6 @@ class ChildState(Enum):
     RESTARTING = "restarting"
     FAILED = "failed"
     STOPPED = "stopped"
-
-
-class StartFailed(Unavailable):
-    """A child did not become ready. The message ends with the last lines of its log."""
-
-    def __init__(self, name: str, *, reason: str, log: Path, tail: str, returncode: int | None) -> None:
-        self.name = name
-        self.reason = reason
-        self.returncode = returncode
-        self.last_line = tail.rpartition("\n")[2]
-        super().__init__(f"{name}: failed to start: {reason}; see {log}\n{tail}".rstrip())
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from paceline.config.router import RouterConfig
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local.api_keys import keys_file_text
 from paceline.local.cache import CacheSection, SharedCache
-from paceline.local.child import ChildState, Observer, ProcessSpec, StartFailed
+from paceline.local.child import ChildState, Observer, ProcessSpec
 from paceline.local.drafter_trial import SPEED_VERDICTS, is_too_slow, wait_for_verdicts
 from paceline.local.managed_redis import ManagedRedis
 from paceline.local.orphans import reap_orphans
@@ -34,7 +34,7 @@ from paceline.runtime.machine.ports import is_everywhere, require_free
 from paceline.runtime.programs.command import Progress
 from paceline.runtime.programs.process import ReadyLine
 from paceline.runtime.rpc import trust
-from paceline.types.errors import NotFound, PacelineError, Unavailable
+from paceline.types.errors import NotFound, PacelineError, StartFailed, Unavailable
 
 __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]
 

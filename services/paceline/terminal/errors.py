@@ -11,9 +11,8 @@ import click
 from paceline_client import InvalidRequestError, UnavailableError
 from paceline_client import PacelineError as ClientError
 
-from paceline.local.child import StartFailed
 from paceline.terminal.table import printable
-from paceline.types.errors import Described, InvalidRequest, PacelineError
+from paceline.types.errors import Described, InvalidRequest, PacelineError, StartFailed
 
 FAILED = 1
 BAD_INPUT = 2

@@ -20,6 +20,7 @@ import math
 import reprlib
 from collections.abc import Collection
 from datetime import UTC, datetime
+from pathlib import Path
 
 QUOTED_CHARS = 160
 QUOTED_ITEMS = 8
@@ -249,6 +250,17 @@ class Leaving(Unavailable):
     """
 
     retry_after_s = 0.0
+
+
+class StartFailed(Unavailable):
+    """A child process did not become ready. The message ends with the last lines of its log."""
+
+    def __init__(self, name: str, *, reason: str, log: Path, tail: str, returncode: int | None) -> None:
+        self.name = name
+        self.reason = reason
+        self.returncode = returncode
+        self.last_line = tail.rpartition("\n")[2]
+        super().__init__(f"{name}: failed to start: {reason}; see {log}\n{tail}".rstrip())
 
 
 _DRAINING = "is draining and accepts no new sessions"

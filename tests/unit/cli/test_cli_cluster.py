@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 import yaml
 from paceline.drafters.selection import LOOKUPS, default_drafter, drafter_names
-from paceline.local.child import NEVER, ChildState, Restart, StartFailed
+from paceline.local.child import NEVER, ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster, LocalWorkers
 from paceline.local.spec import SHIPPED, Configurations
 from paceline.runtime.programs.process import ReadyLine
 from paceline.runtime.rpc.trust import VARIABLE, Trust
-from paceline.types.errors import InvalidRequest, NotFound, Unavailable
+from paceline.types.errors import InvalidRequest, NotFound, StartFailed, Unavailable
 
 from tests.unit.cli.cli_scripted import service_commands
 from tests.waiting import FOREVER_S, PATIENCE_S, POLL_S, bounded, until

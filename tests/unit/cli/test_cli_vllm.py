@@ -14,13 +14,13 @@ from paceline.config.loading import load
 from paceline.config.router import RouterConfig
 from paceline.config.verifier import PINNED_BYTES_PER_S, VerifierConfig
 from paceline.engine.loader.resolver import LocalModel
-from paceline.local.child import Child, ChildState, ProcessSpec, StartFailed
+from paceline.local.child import Child, ChildState, ProcessSpec
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.memory import plan_memory
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import num_ranks
 from paceline.runtime.machine.cores import usable_cores
-from paceline.types.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest, StartFailed
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES, TRIAL_VARIABLE, installed_release
 
 from tests.unit.cli.cli_scripted import Scripted, service_commands

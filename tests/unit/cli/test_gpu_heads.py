@@ -11,10 +11,10 @@ from paceline.config.draft import DraftConfig
 from paceline.config.loading import load
 from paceline.config.verifier import VerifierConfig
 from paceline.local.catalogue import published_drafters, published_heads
-from paceline.local.child import StartFailed
 from paceline.local.cluster import LocalCluster
 from paceline.local.gpu.own_head import find_own_head
 from paceline.local.vllm_launch import head_model, value_of
+from paceline.types.errors import StartFailed
 from safetensors.torch import save_file
 
 from tests.unit.cli.cli_scripted import service_commands

@@ -10,6 +10,7 @@ import pytest
 import safetensors.numpy
 from click.testing import CliRunner
 from paceline.advisor.emit.names import foreign
+from paceline.cli.common.model_sizes import model_size
 from paceline.cli.operations import models
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import ollama
@@ -17,7 +18,6 @@ from paceline.engine.loader.gguf import files as gguf_files
 from paceline.engine.loader.hub.ids import HubId
 from paceline.engine.loader.names import parse
 from paceline.local import catalogue
-from paceline.terminal.sizes import model_size
 from paceline.types.errors import InvalidRequest
 
 BLOB = f"store/blobs/sha256-{'ab' * 32}"

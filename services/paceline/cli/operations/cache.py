@@ -16,6 +16,7 @@ import grpc
 from paceline_client import AsyncClient, Speculation
 
 from paceline.cli.common.ingress_tls import IngressTls, tls_options
+from paceline.cli.common.model_sizes import BUILTIN_MODEL_NAMES, model_size
 from paceline.cli.common.options import MAX_CONCURRENCY, POSITIVE, address_option, json_option, model_option
 from paceline.cli.common.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
 from paceline.cli.operations.drain import load_trust, require_address, tls_option, token_option, worker_failure
@@ -42,7 +43,7 @@ from paceline.runtime.rpc.trust import Trust
 from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
 from paceline.terminal.json_output import print_json
 from paceline.terminal.progress import Step, count_progress, percent_progress
-from paceline.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
+from paceline.terminal.sizes import format_bytes
 from paceline.types import wire
 from paceline.types.errors import Described, InvalidRequest, PacelineError
 from paceline.v1 import verifier_pb2 as pb

@@ -24,7 +24,7 @@ from paceline.engine.loader.defaults.template_files import load_template
 from paceline.engine.loader.tokenizer import has_chat_template
 from paceline.files import output_kinds
 from paceline.local.cache import OWN
-from paceline.local.child import NEVER, ChildState, Observer, Restart, StartFailed
+from paceline.local.child import NEVER, ChildState, Observer, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.run_folder import API_KEYS_FILE, RunFolder
 from paceline.local.spec import Configurations
@@ -33,7 +33,7 @@ from paceline.runtime.programs.command import exit_now
 from paceline.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.terminal.errors import INTERRUPTED, handle_cli_errors, require
 from paceline.types.capabilities import NATIVE, VLLM
-from paceline.types.errors import Unavailable
+from paceline.types.errors import StartFailed, Unavailable
 from paceline.types.workers import AUTO
 
 

@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.progress import DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
 from paceline.cli.common.delegate import exec_module
+from paceline.cli.common.model_sizes import BUILTIN_MODEL_NAMES, model_size
 from paceline.cli.common.options import json_option
 from paceline.datasets import TargetCache
 from paceline.datasets.layout import SampleShape
@@ -24,7 +25,7 @@ from paceline.datasets.writer import SHARD_BYTES
 from paceline.redis_client.shared_hash import RedisHash
 from paceline.terminal.errors import Failure, handle_cli_errors
 from paceline.terminal.json_output import print_json
-from paceline.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
+from paceline.terminal.sizes import format_bytes
 from paceline.types.errors import InvalidRequest
 
 _FOLDER = click.Path(path_type=Path)
