@@ -29,7 +29,7 @@ repos:
         entry: .venv/bin/python -m tools.docs.generated --check
         language: system
         pass_filenames: false
-        files: ^(docs/|bench/results/|services/paceline/config/)
+        files: ^(docs/|bench/results/|services/paceline/common/config/)
       - id: protos
         name: protos
         entry: bash -c '(cd proto && ../.venv/bin/buf lint) && .venv/bin/python -m tools.stubs --check'

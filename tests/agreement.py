@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from paceline.sampling.acceptance import count_accepted
-from paceline.types.messages import TokenSource, token_sources
-from paceline.types.static_frozen import static_frozen_dataclass
+from paceline.common.types.messages import TokenSource, token_sources
+from paceline.common.types.static_frozen import static_frozen_dataclass
+from paceline.engine.sampling.acceptance import count_accepted
 
 
 @static_frozen_dataclass(frozen=True, slots=True)

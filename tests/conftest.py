@@ -12,8 +12,8 @@ import hypothesis
 import pytest
 import tqdm
 from hypothesis.internal.conjecture import providers
-from paceline.runtime.machine.heap import loading
-from paceline.runtime.threads.compute import limit_openmp_spinning
+from paceline.common.runtime.machine.heap import loading
+from paceline.common.runtime.threads.compute import limit_openmp_spinning
 
 from tests import cpu_time, scheduling, signals, suites
 

@@ -4,8 +4,8 @@ from array import array
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
-from paceline.types.draft_tree import FRACTIONS, TOKEN_BYTES, Commit, Commits, Paths, find_path
-from paceline.types.messages import EMPTY_PROPOSAL, Proposal
+from paceline.common.types.draft_tree import FRACTIONS, TOKEN_BYTES, Commit, Commits, Paths, find_path
+from paceline.common.types.messages import EMPTY_PROPOSAL, Proposal
 
 
 def path_after(paths: Paths, committed: Sequence[int]) -> Proposal:

@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from paceline.config.common import ClusterTls, Tls
+from paceline.common.config.common import ClusterTls, Tls
 
 
 class Authority:

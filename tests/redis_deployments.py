@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from paceline.redis_client.local_server import LocalRedisServer
+from paceline.common.redis_client.local_server import LocalRedisServer
 from redis import Redis, RedisError
 from redis.backoff import ConstantBackoff
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS

@@ -4,9 +4,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from paceline.redis_client.client import CHECK_INTERVAL_S, RedisClient
-from paceline.redis_client.local_server import STATE_OPTIONS, LocalRedisServer, find_program
-from paceline.types.errors import Unavailable
+from paceline.common.redis_client.client import CHECK_INTERVAL_S, RedisClient
+from paceline.common.redis_client.local_server import STATE_OPTIONS, LocalRedisServer, find_program
+from paceline.common.types.errors import Unavailable
 
 from tests.installed import missing
 from tests.waiting import PATIENCE_S

@@ -10,9 +10,11 @@ from functools import cache
 
 import httpx
 import torch
-from paceline.config.draft import DraftConfig
-from paceline.config.router import RouterConfig
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.runtime.rpc.server import WorkerServer
 from paceline.draft import assembly as draft_assembly
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
@@ -26,8 +28,6 @@ from paceline.router.http.responses.conversations import Conversations
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
 from paceline.router.tenants.auth import OPEN
-from paceline.runtime.machine.ports import Reservation
-from paceline.runtime.rpc.server import WorkerServer
 from paceline.text.codec import TextCodec
 from paceline.verifier import assembly as verifier_assembly
 from paceline.verifier import service as verifier_service

@@ -26,11 +26,11 @@ from contextlib import asynccontextmanager
 from itertools import pairwise
 
 import psutil
+from paceline.common.redis_client.local_server import LocalRedisServer
+from paceline.common.types.requests import Committed, Request, SamplingRequest
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
-from paceline.redis_client.local_server import LocalRedisServer
 from paceline.router.router import Router
-from paceline.types.requests import Committed, Request, SamplingRequest
 
 from bench.cache import slow_stores
 from bench.cache.slow_stores import TimedOutput

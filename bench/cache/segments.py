@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
-from paceline.prefix_cache.segment_folder import MAX_SEGMENT_BYTES, MIN_SEGMENTS, SEGMENTS_PER_FOLDER, SUFFIX
+from paceline.cache.prefixes.segment_folder import MAX_SEGMENT_BYTES, MIN_SEGMENTS, SEGMENTS_PER_FOLDER, SUFFIX
 
 from bench.cache.segments_worker import RECORD_BYTES
 from bench.lib import stats

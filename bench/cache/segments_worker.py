@@ -16,11 +16,11 @@ from contextlib import suppress
 from itertools import compress
 from pathlib import Path
 
-from paceline.prefix_cache.arena import Arena
-from paceline.prefix_cache.blocks import CorruptRecordError
-from paceline.prefix_cache.disk_store import DiskStore
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.segment_folder import SegmentFolder
+from paceline.cache.prefixes.arena import Arena
+from paceline.cache.prefixes.blocks import CorruptRecordError
+from paceline.cache.prefixes.disk_store import DiskStore
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.segment_folder import SegmentFolder
 
 from bench.lib.progress import track
 

@@ -13,20 +13,20 @@ from itertools import compress
 from pathlib import Path
 from typing import NamedTuple
 
+from paceline.cache.prefixes.disk_store import DiskStore
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.redis_store import RedisBlockStore
+from paceline.cache.prefixes.segment_folder import SegmentFolder
+from paceline.cache.prefixes.store import Store
+from paceline.cache.prefixes.tiers import TieredCache
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.runtime.threads.compute import ComputeThread
+from paceline.common.types.messages import NO_TRACE, Fence, PrefixDigest, Proposal, SessionOpen, Verdict, VerifyTask
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.workers import CacheTier
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
-from paceline.prefix_cache.disk_store import DiskStore
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.redis_store import RedisBlockStore
-from paceline.prefix_cache.segment_folder import SegmentFolder
-from paceline.prefix_cache.store import Store
-from paceline.prefix_cache.tiers import TieredCache
-from paceline.redis_client.client import RedisClient
-from paceline.runtime.threads.compute import ComputeThread
 from paceline.text.codec import TextCodec
-from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, Proposal, SessionOpen, Verdict, VerifyTask
-from paceline.types.params import SamplingParams
-from paceline.types.workers import CacheTier
 from paceline.verifier.native.block_cache import NativeBlockCache
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits

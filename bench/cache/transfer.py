@@ -20,12 +20,12 @@ import time
 from collections.abc import Awaitable, Callable
 from itertools import product
 
-from paceline.prefix_cache.arena import Arena
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
-from paceline.prefix_cache.store import RecordLocation
-from paceline.redis_client.client import RedisClient
-from paceline.redis_client.local_server import LocalRedisServer
+from paceline.cache.prefixes.arena import Arena
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.redis_store import RedisBlockStore, RedisIndex
+from paceline.cache.prefixes.store import RecordLocation
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.redis_client.local_server import LocalRedisServer
 from redis.asyncio import BlockingConnectionPool, Redis
 
 from bench.lib import stats

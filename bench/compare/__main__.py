@@ -40,7 +40,7 @@ CASES = {
 def parser() -> ArgumentParser:
     options = base_parser(__doc__)
     add = options.add_argument
-    add("--against", type=commit_id, metavar="COMMIT", help="use as both release and reference; 0.3.0 or later")
+    add("--against", type=commit_id, metavar="COMMIT", help="use as both release and reference; 0.6.0 or later")
     add("--cases", nargs="+", choices=CASES, default=list(CASES), help="cases to run (default: all)")
     return options
 

@@ -22,8 +22,13 @@ from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.layers.matrix import Matrix, StoredMatrix
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.probe import Scratch
-from paceline.sampling.sampler import Row
-from paceline.types.params import SamplingParams
+
+try:
+    from paceline.common.types.params import SamplingParams
+    from paceline.engine.sampling.sampler import Row
+except ModuleNotFoundError:  # this file also runs in the released checkout, which has another layout
+    from paceline.sampling.sampler import Row  # type: ignore[import-not-found,no-redef]
+    from paceline.types.params import SamplingParams  # type: ignore[import-not-found,no-redef]
 
 # The shapes of SmolLM3-3B.
 WIDTH = 2048

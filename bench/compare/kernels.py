@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paceline.runtime.threads.compute import limit_openmp_spinning
+from paceline.common.runtime.threads.compute import limit_openmp_spinning
 
 from bench.compare.trials import Measure
 from bench.lib.checkout import checkout_environment

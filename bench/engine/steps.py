@@ -26,13 +26,13 @@ from dataclasses import dataclass
 from functools import partial
 
 import torch
+from paceline.common.types.params import SamplingParams
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.loader import resolver
 from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.torch_engine import TorchEngine
-from paceline.types.params import SamplingParams
 
 from bench.engine.floor import CopyTimer, KernelMatmuls, Work, torch_matmuls, trace_matmuls
 from bench.engine.roofline.matmuls import REFERENCE_VARIANT, Roofline

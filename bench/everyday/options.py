@@ -4,7 +4,7 @@ from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from paceline.types.workers import AUTO
+from paceline.common.types.workers import AUTO
 
 from bench.everyday import workload
 from bench.everyday.paceline_server import PacelineServer

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
 
+from paceline.common.runtime.reloader import file_signature
+from paceline.common.types.workers import AUTO
 from paceline.engine.backends.cpu.variants import KERNELS_ENV
 from paceline.engine.loader import cache_folder
-from paceline.runtime.reloader import file_signature
-from paceline.types.workers import AUTO
 
 from bench.everyday.client import Endpoint, connect
 from bench.lib.checkout import RunningCluster, paceline_up, source_digest

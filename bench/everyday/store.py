@@ -5,9 +5,9 @@ import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from paceline.common.files.atomic import write_atomically
 from paceline.engine.hardware import processor
 from paceline.engine.loader import cache_folder
-from paceline.files.atomic import write_atomically
 
 from bench.everyday.client import Sample
 from bench.everyday.sides import Side

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.files.prompts import Prompt, load_prompts
+from paceline.common.files.prompts import Prompt, load_prompts
 
 NO_PREFIX_CACHING = "verifier.share_prefixes=false"
 """For benchmarks that repeat a prompt and need it prefilled each time."""

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+from paceline.common.runtime.programs.interpreter import module_command
 from paceline.engine.loader import cache_folder, subprocesses
-from paceline.runtime.programs.interpreter import module_command
 
 from bench.lib.machine import ROOT
 from bench.lib.progress import log_elapsed

@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.messages import RoundStats, TokenSource
+from paceline.common.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.requests import Committed, Completed, Request, SamplingRequest, Started
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
 from paceline.router.router import Router
-from paceline.types.messages import RoundStats, TokenSource
-from paceline.types.params import SpeculationMode, SpeculationParams
-from paceline.types.requests import Committed, Completed, Request, SamplingRequest, Started
 
 from bench.lib.progress import Step, progress
 

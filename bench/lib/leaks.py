@@ -6,7 +6,7 @@ from typing import Any
 
 import httpx
 import psutil
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline_client import AsyncClient
 
 from bench.lib.polling import wait_until

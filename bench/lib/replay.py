@@ -5,9 +5,9 @@ import time
 from itertools import pairwise
 from typing import NamedTuple
 
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import Engine, Slice, StepPlan
-from paceline.types.params import SamplingParams
 
 from bench.lib.usage import Usage, usage
 

@@ -6,10 +6,14 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import httpx
-from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig
-from paceline.config.router import RouterConfig
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.runtime.rpc import trust
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.runtime.rpc.trust import Connect
+from paceline.common.runtime.worker.service import WorkerService
 from paceline.draft import assembly as drafting
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
@@ -19,10 +23,6 @@ from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN, Keys
-from paceline.runtime.rpc import trust
-from paceline.runtime.rpc.server import WorkerServer
-from paceline.runtime.rpc.trust import Connect
-from paceline.runtime.worker.service import WorkerService
 from paceline.verifier import assembly as verifying
 from paceline.verifier import service as verifier_service
 from paceline_client import AsyncClient

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
+from paceline.common.runtime.machine.resources import available_cpus
+from paceline.common.types.workers import AUTO
 from paceline.engine.loader import resolver
 from paceline.local.cluster import ClusterSpec, LocalCluster
-from paceline.runtime.machine.resources import available_cpus
-from paceline.types.workers import AUTO
 
 from bench.lib import stats
 from bench.lib.arguments import PROMPTS

@@ -14,7 +14,7 @@ from argparse import Namespace
 from contextlib import aclosing
 from pathlib import Path
 
-from paceline.runtime.machine.resources import available_cpus
+from paceline.common.runtime.machine.resources import available_cpus
 
 from bench.everyday import figures, workload
 from bench.everyday.client import Endpoint

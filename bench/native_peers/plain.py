@@ -25,7 +25,7 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
 from functools import partial
 
-from paceline.types.workers import AUTO
+from paceline.common.types.workers import AUTO
 
 from bench.lib.arguments import SampleSize, base_parser
 from bench.native_peers.case import CASES, Case, CaseRun

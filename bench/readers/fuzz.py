@@ -11,15 +11,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NoReturn
 
-from paceline.config.loading import load
-from paceline.config.router import RouterConfig
-from paceline.files.prompts import read_prompts
-from paceline.files.traces import read_trace
-from paceline.guardrails.rules import read_rules
+from paceline.autoscaler.capacity_simulator.sweep import Sweep
+from paceline.common.config.loading import load
+from paceline.common.config.router import RouterConfig
+from paceline.common.files.prompts import read_prompts
+from paceline.common.files.traces import read_trace
+from paceline.common.types.errors import InvalidRequest
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.router.tenants.auth import load_keys
-from paceline.scaling.capacity_simulator.sweep import Sweep
-from paceline.types.errors import InvalidRequest
+from paceline.speculation.guardrails.rules import read_rules
 
 HANG_CPU_S = 10.0
 _FRAGMENTS = [

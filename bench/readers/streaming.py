@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 import psutil
-from paceline.files.prompts import read_prompts
+from paceline.common.files.prompts import read_prompts
 
 from bench.lib.resources import process_memory
 

@@ -7,19 +7,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from paceline.advisor.step_times import Overheads
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types import wire
+from paceline.common.types.draft_tree import Commits, Trees, count_sessions
+from paceline.common.types.errors import PacelineError
+from paceline.common.types.messages import DraftResult, DraftTask, StepReport, Verdict, VerifyResult, VerifyTask
+from paceline.common.types.requests import Event
+from paceline.common.types.workers import ComputeResources, Release, Side
+from paceline.evaluation.advisor.step_times import Overheads
 from paceline.router.rounds.actions import Open
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.controller import Mode
 from paceline.speculation.processors import AheadMode
-from paceline.types import wire
-from paceline.types.draft_tree import Commits, Trees, count_sessions
-from paceline.types.errors import PacelineError
-from paceline.types.messages import DraftResult, DraftTask, StepReport, Verdict, VerifyResult, VerifyTask
-from paceline.types.requests import Event
-from paceline.types.workers import ComputeResources, Release, Side
 
 from bench.round_simulator.events import Action, Device, EventScheduler, StepClock
 from bench.round_simulator.nodes import ROUTER, DraftNode, Host, VerifierNode

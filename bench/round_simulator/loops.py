@@ -3,11 +3,11 @@
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
+from paceline.common.types.draft_tree import Commits, Trees
+from paceline.common.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.draft.worker import DraftWorker
 from paceline.engine.interface import StepPlan
-from paceline.types.draft_tree import Commits, Trees
-from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import PREEMPT_IDLE_S
 from paceline.verifier.verifier import StepOutput

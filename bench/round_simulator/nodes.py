@@ -4,10 +4,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from paceline.common.types.draft_tree import Commits, Trees, count_sessions
+from paceline.common.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.engine.interface import StepPlan, StepResult
-from paceline.types.draft_tree import Commits, Trees, count_sessions
-from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 
 from bench.round_simulator.events import Action, Device, EventScheduler, StepClock
 from bench.round_simulator.loops import DraftWorkerLoop, VerifierLoop

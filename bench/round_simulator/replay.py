@@ -11,8 +11,7 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 
 import numpy as np
-from paceline.advisor.recording import Exchange, Recording
-from paceline.advisor.step_times import StepTimes
+from paceline.common.types.messages import Proposal
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.model import Context
@@ -21,8 +20,9 @@ from paceline.engine.interface import Slice, StepPlan, StepResult
 from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
+from paceline.evaluation.advisor.recording import Exchange, Recording
+from paceline.evaluation.advisor.step_times import StepTimes
 from paceline.speculation.length import DraftLength, LengthPolicy
-from paceline.types.messages import Proposal
 
 from bench.round_simulator.events import StepClock
 

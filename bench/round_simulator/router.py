@@ -4,16 +4,16 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import partial
 
-from paceline.placement.fair_queue import FairQueue
+from paceline.common.types.draft_tree import Commits, Trees
+from paceline.common.types.errors import PacelineError
+from paceline.common.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
+from paceline.common.types.requests import Event
+from paceline.common.types.workers import Release
+from paceline.router.placement.fair_queue import FairQueue
 from paceline.router.rounds.actions import Open, RoundObserver
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers.table import Workers
-from paceline.types.draft_tree import Commits, Trees
-from paceline.types.errors import PacelineError
-from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
-from paceline.types.requests import Event
-from paceline.types.workers import Release
 
 from bench.round_simulator.events import EventScheduler
 

@@ -2,15 +2,15 @@
 
 from typing import NamedTuple
 
-from paceline.config.draft import DraftConfig
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.workers import ComputeResources
 from paceline.draft import assembly as drafting
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.interface import Drafter
 from paceline.engine.assembly import LoadedEngine
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.interface import Engine
-from paceline.types.workers import ComputeResources
 from paceline.v1 import common_pb2, draft_pb2, verifier_pb2
 from paceline.verifier import assembly as verifying
 from paceline.verifier.native.verifier import NativeVerifier

@@ -13,11 +13,11 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from paceline.scaling.capacity_simulator.scenario import Scenario
-from paceline.scaling.capacity_simulator.simulation import Scaler
-from paceline.scaling.planning.observation import VerifierReport
-from paceline.scaling.planning.planner import Planner
-from paceline.scaling.planning.settings import Profile
+from paceline.autoscaler.capacity_simulator.scenario import Scenario
+from paceline.autoscaler.capacity_simulator.simulation import Scaler
+from paceline.autoscaler.planning.observation import VerifierReport
+from paceline.autoscaler.planning.planner import Planner
+from paceline.autoscaler.planning.settings import Profile
 
 from bench.lib import stats
 from bench.lib.arguments import base_parser

@@ -5,10 +5,10 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from paceline.scaling.capacity_simulator.simulation import Scaler
-from paceline.scaling.planning.decision import Decision, Reason
-from paceline.scaling.planning.observation import Observation, ratio
-from paceline.types.workers import Side
+from paceline.autoscaler.capacity_simulator.simulation import Scaler
+from paceline.autoscaler.planning.decision import Decision, Reason
+from paceline.autoscaler.planning.observation import Observation, ratio
+from paceline.common.types.workers import Side
 
 MAX_WORKERS = 32  # per pool
 HPA_TOLERANCE = 0.1

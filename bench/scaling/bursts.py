@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 import numpy as np
-from paceline.scaling.capacity_simulator.workload import Arrivals, Floats
+from paceline.autoscaler.capacity_simulator.workload import Arrivals, Floats
 
 MIN_PEAK_TO_MEAN, MAX_PEAK_TO_MEAN = 10, 20
 BACKGROUND_SHARE = 0.1  # of all requests

@@ -18,11 +18,11 @@ from functools import cache
 from statistics import fmean
 from typing import NamedTuple
 
-from paceline.placement.load import PREFILL_TOKENS_PER_SESSION, Prefill, VerifierLoad
-from paceline.scaling.capacity_simulator.scenario import Scenario
-from paceline.scaling.capacity_simulator.simulation import Scaler, simulate
-from paceline.scaling.planning.settings import Goals, PoolLimits
-from paceline.types.workers import Side
+from paceline.autoscaler.capacity_simulator.scenario import Scenario
+from paceline.autoscaler.capacity_simulator.simulation import Scaler, simulate
+from paceline.autoscaler.planning.settings import Goals, PoolLimits
+from paceline.common.types.workers import Side
+from paceline.router.placement.load import PREFILL_TOKENS_PER_SESSION, Prefill, VerifierLoad
 
 from bench.scaling.baselines import CHART_MAX_WORKERS, MAX_WORKERS, chart_scaler, dynamo_scaler, hpa_scaler, keda_scaler
 from bench.scaling.scenarios import Case, read_once

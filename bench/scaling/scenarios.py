@@ -7,9 +7,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Literal
 
-from paceline.files.traces import read_trace
-from paceline.scaling.capacity_simulator.scenario import Scenario
-from paceline.scaling.capacity_simulator.workload import Arrivals
+from paceline.autoscaler.capacity_simulator.scenario import Scenario
+from paceline.autoscaler.capacity_simulator.workload import Arrivals
+from paceline.common.files.traces import read_trace
 
 from bench.scaling.baselines import MAX_WORKERS
 from bench.scaling.bursts import Bursts

@@ -24,14 +24,14 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-from paceline.files.prompts import Prompt
+from paceline.autoscaler.capacity_simulator.profiling import TimedCompletion, measure, time_completion
+from paceline.autoscaler.capacity_simulator.scenario import Scenario
+from paceline.autoscaler.capacity_simulator.simulation import simulate
+from paceline.autoscaler.capacity_simulator.workload import Arrivals
+from paceline.autoscaler.planning.settings import Profile
+from paceline.common.files.prompts import Prompt
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
-from paceline.scaling.capacity_simulator.profiling import TimedCompletion, measure, time_completion
-from paceline.scaling.capacity_simulator.scenario import Scenario
-from paceline.scaling.capacity_simulator.simulation import simulate
-from paceline.scaling.capacity_simulator.workload import Arrivals
-from paceline.scaling.planning.settings import Profile
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib import stats

@@ -36,25 +36,25 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from paceline.audit.chain import list_log_files, read_log_lines
-from paceline.audit.reading import find_responses, read_responses
-from paceline.audit.records import SessionRecords
-from paceline.audit.retention import clean_up
-from paceline.audit.verification import verify
-from paceline.audit.writer import AuditWriter
 from paceline.cli.provenance.replay import replay
-from paceline.config.common import Telemetry
-from paceline.config.router import AuditConfig, RouterConfig
+from paceline.common.config.common import Telemetry
+from paceline.common.config.router import AuditConfig, RouterConfig
+from paceline.common.types.facts import RequestFact, RoundFact
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import Chunk, Committed, Request, SamplingRequest
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
 from paceline.router.audit import Auditor
+from paceline.router.audit.chain import list_log_files, read_log_lines
+from paceline.router.audit.reading import find_responses, read_responses
+from paceline.router.audit.records import SessionRecords
+from paceline.router.audit.retention import clean_up
+from paceline.router.audit.verification import verify
+from paceline.router.audit.writer import AuditWriter
 from paceline.router.router import Router
 from paceline.telemetry.names import SERVICE_NAME
 from paceline.telemetry.provider import BATCH_SPANS, QUEUE_SPANS, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
-from paceline.types.facts import RequestFact, RoundFact
-from paceline.types.params import SamplingParams
-from paceline.types.requests import Chunk, Committed, Request, SamplingRequest
 from paceline_client import AsyncClient, Client, Generation, Speculation
 
 from bench.lib import stats

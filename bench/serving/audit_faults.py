@@ -10,12 +10,12 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from paceline.audit.chain import is_being_written, list_log_files
-from paceline.audit.reading import read_responses
-from paceline.audit.verification import verify
-from paceline.config.router import AuditConfig, RouterConfig
+from paceline.common.config.router import AuditConfig, RouterConfig
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
+from paceline.router.audit.chain import is_being_written, list_log_files
+from paceline.router.audit.reading import read_responses
+from paceline.router.audit.verification import verify
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN

@@ -35,10 +35,10 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any
 
+from paceline.common.types.errors import Overloaded
+from paceline.common.types.requests import Committed, Completed, Quota, Request, SamplingRequest, Started
 from paceline.local.spec import ClusterSpec
 from paceline.router.router import Router
-from paceline.types.errors import Overloaded
-from paceline.types.requests import Committed, Completed, Quota, Request, SamplingRequest, Started
 
 from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser

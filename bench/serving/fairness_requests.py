@@ -11,13 +11,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from paceline.common.types.params import MAX_GRAMMAR_CHARS, MAX_LOGPROBS, MAX_STOP_STRING_CHARS, MAX_STOP_STRINGS
+from paceline.common.types.requests import MAX_CHOICES
 from paceline.router.chat.tools import MAX_TOOLS_CHARS
 from paceline.router.http.body import MAX_BODY_BYTES, MAX_BODY_BYTES_WITH_MEDIA, MAX_JSON_VALUES
 from paceline.router.http.requests import MAX_TOTAL_CHOICES
 from paceline.router.resolve import MAX_PROMPT_LOGPROBS
 from paceline.router.validation import MAX_ITEMS, MAX_RESPONSE_LOGPROBS
-from paceline.types.params import MAX_GRAMMAR_CHARS, MAX_LOGPROBS, MAX_STOP_STRING_CHARS, MAX_STOP_STRINGS
-from paceline.types.requests import MAX_CHOICES
 from paceline.v1 import generation_pb2 as generation
 
 CONTEXT_LENGTH = 32768

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import aiohttp
-from paceline.config.router import ResponseStoreConfig
+from paceline.common.config.router import ResponseStoreConfig
+from paceline.common.redis_client.local_server import STATE_OPTIONS, LocalRedisServer
 from paceline.local.state_server import MAX_BYTES
-from paceline.redis_client.local_server import STATE_OPTIONS, LocalRedisServer
 
 from bench.lib import stats
 from bench.lib.arguments import base_parser

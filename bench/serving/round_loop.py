@@ -2,12 +2,7 @@
 
 from collections.abc import Sequence
 
-from paceline.router.rounds.actions import RoundObserver
-from paceline.router.rounds.policy import RoundPolicy
-from paceline.router.rounds.rounds import Rounds
-from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.router.rounds.workers.table import Workers
-from paceline.types.messages import (
+from paceline.common.types.messages import (
     DraftResult,
     Proposal,
     StepReport,
@@ -17,8 +12,13 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
+from paceline.common.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.common.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
+from paceline.router.rounds.actions import RoundObserver
+from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.rounds import Rounds
+from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.router.rounds.workers.table import Workers
 
 DRAFT_TOKENS = 4
 _VERIFIER_ADDRESS = "verifier"

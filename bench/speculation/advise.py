@@ -20,8 +20,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import httpx
-from paceline.advisor.advice import Advice, DrafterOption
-from paceline.files.prompts import Prompt, load_prompts
+from paceline.common.files.prompts import Prompt, load_prompts
+from paceline.evaluation.advisor.advice import Advice, DrafterOption
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import NO_MODEL, SELF, ClusterSpec
 from pydantic import TypeAdapter

@@ -14,10 +14,10 @@ from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
 
-from paceline.files.prompts import Prompt, load_prompts
+from paceline.common.files.prompts import Prompt, load_prompts
+from paceline.common.types.workers import AUTO
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
-from paceline.types.workers import AUTO
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib import report, stats

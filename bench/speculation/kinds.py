@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from pathlib import Path
 
-from paceline.types.workers import AUTO
+from paceline.common.types.workers import AUTO
 
 from bench.everyday import figures
 from bench.everyday.client import Sample

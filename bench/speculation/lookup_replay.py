@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.messages import PrefixDigest
+from paceline.common.types.params import SamplingParams
 from paceline.draft.assembly import assemble
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.speculation.pricing import Prices
-from paceline.types.messages import PrefixDigest
-from paceline.types.params import SamplingParams
 
 LIMIT = 32
 MODEL_LIMIT = 8  # the router's default

@@ -20,9 +20,9 @@ from pathlib import Path
 from statistics import geometric_mean
 
 import numpy as np
+from paceline.cache.prefixes.continuations import Continuation, make_context_digests
 from paceline.drafters.lookups.completion_index import CompletionIndex
 from paceline.drafters.lookups.history import TOKENS_PER_TENANT
-from paceline.prefix_cache.continuations import Continuation, make_context_digests
 from paceline.text.rewriting import rewrite
 from tokenizers import Tokenizer
 

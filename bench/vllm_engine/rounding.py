@@ -4,8 +4,8 @@ import math
 from collections.abc import Mapping
 
 import torch
-from paceline.sampling.noise import Noise
-from paceline.types.params import SamplingParams
+from paceline.common.types.params import SamplingParams
+from paceline.engine.sampling.noise import Noise
 
 NUCLEUS_MARGIN = 0.05  # rounding can move the edge of the nucleus by this much probability
 

@@ -15,11 +15,11 @@ from statistics import median
 from typing import Any
 
 import transformers
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
+from paceline.common.types.params import SamplingParams
 from paceline.engine.fake.tokenizer import VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.loader.resolver import resolve
 from paceline.engine.round_engine import BatchUpdate, Grant, NewRequest
-from paceline.types.params import SamplingParams
 from paceline.vllm_adapter import environment
 
 from bench.lib.arguments import base_parser

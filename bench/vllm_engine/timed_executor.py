@@ -12,7 +12,7 @@ from unittest import mock
 
 import numpy as np
 import torch
-from paceline.types.draft_tree import TOKEN_BYTES
+from paceline.common.types.draft_tree import TOKEN_BYTES
 from paceline.vllm_adapter.lookups import search_length
 from paceline.vllm_adapter.page_copies import BUFFER_BYTES, REPORT, CopierState, Transfer
 from paceline.vllm_adapter.step_inputs import NO_DRAFT, PlacedDraft, StepDrafts

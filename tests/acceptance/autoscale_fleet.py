@@ -17,10 +17,10 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from paceline.autoscaler.kubernetes.scraping import Scrapes
+from paceline.common.types.workers import Side
 from paceline.local.autoscaling.cluster import AutoscaledCluster
 from paceline.local.spec import ClusterSpec
-from paceline.scaling.autoscaler.scraping import Scrapes
-from paceline.types.workers import Side
 from paceline_client import AsyncClient
 
 from bench.lib import stats

@@ -13,8 +13,8 @@ import time
 from argparse import Namespace
 from dataclasses import dataclass
 
+from paceline.common.types.requests import SamplingRequest
 from paceline.local.spec import ClusterSpec
-from paceline.types.requests import SamplingRequest
 
 from bench.lib import stats
 from bench.lib.arguments import NO_PREFIX_CACHING, SampleSize, mixed, parser

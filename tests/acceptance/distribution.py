@@ -29,8 +29,8 @@ from dataclasses import dataclass, replace
 from multiprocessing import get_context
 
 import torch
-from paceline.types.messages import TokenSource
-from paceline.types.params import SamplingParams, VerificationMode
+from paceline.common.types.messages import TokenSource
+from paceline.common.types.params import SamplingParams, VerificationMode
 from scipy.stats import chi2
 
 from bench.lib import stats

@@ -38,19 +38,19 @@ from typing import Any
 
 import httpx
 import torch
-from paceline.config.router import RouterConfig
-from paceline.datasets import TargetCache
+from paceline.cache.targets import TargetCache
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.local_server import LocalRedisServer
+from paceline.common.types.facts import RoundFact
+from paceline.common.types.params import SpeculationParams
+from paceline.common.types.requests import Request, SamplingRequest
 from paceline.drafters.hidden.checkpoint import WEIGHTS, read_config, read_tensors
-from paceline.guardrails.guardrails import GuardrailDecision
 from paceline.local.child import Child, ProcessSpec
 from paceline.local.spec import SHIPPED
-from paceline.redis_client.local_server import LocalRedisServer
 from paceline.router import guardrail_monitor
 from paceline.router.router import Router
+from paceline.speculation.guardrails.guardrails import GuardrailDecision
 from paceline.training import state as training_state
-from paceline.types.facts import RoundFact
-from paceline.types.params import SpeculationParams
-from paceline.types.requests import Request, SamplingRequest
 from paceline_client import AsyncClient, Speculation
 from safetensors.torch import load_file, save_file
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from paceline.guardrails.guardrails import Guardrails
-from paceline.guardrails.readings import Reading
-from paceline.guardrails.rules import RuleBook, read_rules
+from paceline.speculation.guardrails.guardrails import Guardrails
+from paceline.speculation.guardrails.readings import Reading
+from paceline.speculation.guardrails.rules import RuleBook, read_rules
 from paceline.speculation.steering import Scope
 
 SHIPPED_RULES = Path(__file__).parents[2] / "deploy" / "guardrails.yaml"

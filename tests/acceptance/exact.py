@@ -15,9 +15,9 @@ from argparse import Namespace
 from collections import Counter
 from dataclasses import replace
 
+from paceline.common.types.params import SpeculationParams
+from paceline.common.types.requests import SamplingRequest
 from paceline.local.spec import ClusterSpec
-from paceline.types.params import SpeculationParams
-from paceline.types.requests import SamplingRequest
 
 from bench.lib import stats
 from bench.lib.arguments import NO_PREFIX_CACHING, SampleSize, mixed, parser

@@ -32,11 +32,11 @@ import grpc
 import httpx
 import psutil
 from paceline.cli.operations.drain import drain, load_trust
+from paceline.common.redis_client.local_server import LocalRedisServer
+from paceline.common.runtime.machine.ports import authority, is_everywhere, is_loopback
+from paceline.common.runtime.rpc.calls import HEALTH_CHECK
+from paceline.common.runtime.rpc.certificates import Certificates
 from paceline.local.child import Child, ProcessSpec
-from paceline.redis_client.local_server import LocalRedisServer
-from paceline.runtime.machine.ports import authority, is_everywhere, is_loopback
-from paceline.runtime.rpc.calls import HEALTH_CHECK
-from paceline.runtime.rpc.certificates import Certificates
 from paceline_client import AsyncClient
 from redis import Redis
 

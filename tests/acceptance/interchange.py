@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from paceline.datasets import Sample
+from paceline.cache.targets import Sample
 from paceline.drafters.hidden import convert
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter

@@ -11,13 +11,13 @@ import time
 from functools import cache
 from itertools import pairwise
 
+from paceline.common.types.chat import ParsedCall
 from paceline.text.chat_format import KNOWN_MARKERS, ChatFormat
 from paceline.text.chat_output import ChatOutputParser, OutputSpec
 from paceline.text.codec import TextCodec
 from paceline.text.reasoning import MARKERS as REASONING
 from paceline.text.reasoning import Block
 from paceline.text.tools.formats import FORMATS
-from paceline.types.chat import ParsedCall
 
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run

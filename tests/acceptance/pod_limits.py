@@ -25,9 +25,9 @@ import httpx
 import psutil
 import transformers
 import yaml
+from paceline.common.types.images import MAX_FILE_BYTES, MAX_PIXELS_BY_FORMAT
 from paceline.engine.loader import resolver
 from paceline.router.http.body import MAX_BODY_BYTES
-from paceline.types.images import MAX_FILE_BYTES, MAX_PIXELS_BY_FORMAT
 from PIL import Image
 
 from bench.lib import stats

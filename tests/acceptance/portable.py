@@ -12,10 +12,10 @@ import sys
 import time
 from argparse import Namespace
 
+from paceline.common.types.requests import SamplingRequest
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.variants import PORTABLE
 from paceline.local.spec import ClusterSpec
-from paceline.types.requests import SamplingRequest
 
 from bench.lib import stats
 from bench.lib.arguments import SampleSize, mixed, parser

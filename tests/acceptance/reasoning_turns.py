@@ -4,13 +4,13 @@ import json
 from contextlib import suppress
 from itertools import product
 
+from paceline.common.types.chat import ParsedReasoning, ParsedText
 from paceline.text.chat_format import KNOWN_MARKERS
 from paceline.text.chat_output import ChatOutputParser, OutputSpec
 from paceline.text.codec import TextCodec
 from paceline.text.reasoning import Block
 from paceline.text.templates import CompiledTemplate
 from paceline.text.tools.formats import JSON
-from paceline.types.chat import ParsedReasoning, ParsedText
 
 from tests.scripted_model import tokenizer_files
 

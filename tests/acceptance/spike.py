@@ -18,13 +18,13 @@ from http import HTTPStatus
 
 import aiohttp
 import numpy as np
+from paceline.autoscaler.capacity_simulator.scenario import Scenario
+from paceline.autoscaler.capacity_simulator.simulation import simulate
+from paceline.autoscaler.capacity_simulator.workload import Arrivals, Workload, build_arrivals
+from paceline.autoscaler.planning.start_time import StartTime
+from paceline.common.types.workers import Side
 from paceline.local.autoscaling.cluster import AutoscaledCluster
 from paceline.local.spec import ClusterSpec
-from paceline.scaling.capacity_simulator.scenario import Scenario
-from paceline.scaling.capacity_simulator.simulation import simulate
-from paceline.scaling.capacity_simulator.workload import Arrivals, Workload, build_arrivals
-from paceline.scaling.planning.start_time import StartTime
-from paceline.types.workers import Side
 
 from bench.lib import stats
 from bench.lib.arguments import base_parser

@@ -9,16 +9,16 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 import torch
+from paceline.common.types.draft_tree import Trees, TreeUpdate
+from paceline.common.types.messages import Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
+from paceline.common.types.params import SamplingParams
 from paceline.drafters.interface import AheadRequest, DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
-from paceline.sampling.logits_processors import GrammarState, make_logits_processor
-from paceline.sampling.sampler import Row, probabilities, processed_logits
+from paceline.engine.sampling.logits_processors import GrammarState, make_logits_processor
+from paceline.engine.sampling.sampler import Row, probabilities, processed_logits
 from paceline.speculation.tree_timing import TreeSchedule
 from paceline.text.codec import TextCodec
-from paceline.types.draft_tree import Trees, TreeUpdate
-from paceline.types.messages import Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
-from paceline.types.params import SamplingParams
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 from torch import Tensor

@@ -10,10 +10,10 @@ import re
 import sys
 from collections import Counter
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import Toolbox
 from paceline.text.chat import ChatTemplate
 from paceline.text.tools.formats import JSON
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import Toolbox
 from transformers.utils.chat_template_utils import render_jinja_template
 
 from bench.lib.arguments import SampleSize, base_parser

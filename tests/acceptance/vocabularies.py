@@ -7,11 +7,11 @@ user-defined token whole. Only the exceptions in the support matrix are refused.
 import sys
 from pathlib import Path
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader.gguf.header import read_header
 from paceline.engine.loader.gguf.tokenizer import gguf_tokenizer_files
 from paceline.engine.loader.gguf.vocabulary import TokenType
 from paceline.text.codec import TextCodec
-from paceline.types.errors import InvalidRequest
 
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from typing import Any
 
 import paceline
+from paceline.common.runtime.programs.process import WARNING
+from paceline.common.types.params import SamplingParams
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.variants import Variant
 from paceline.engine.backends.interface import FallbackReason
 from paceline.engine.interface import Slice, StepPlan
-from paceline.runtime.programs.process import WARNING
-from paceline.types.params import SamplingParams
 
 PROMPT = tuple(range(1000, 1040))  # arbitrary tokens
 NUM_TOKENS = 24

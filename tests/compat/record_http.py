@@ -14,9 +14,9 @@ from contextlib import aclosing
 from typing import Any
 
 import httpx
+from paceline.common.types.capabilities import Capabilities
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import Keys
-from paceline.types.capabilities import Capabilities
 
 from tests.unit.router.router_kit import ScriptedDraft, ScriptedVerifier, ask, cluster
 from tests.unit.router.router_workers import VerifierScript

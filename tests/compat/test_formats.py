@@ -9,24 +9,24 @@ from pathlib import Path
 
 import pytest
 import torch
-from paceline.audit.chain import list_log_files, read_log_lines
-from paceline.audit.reading import find_responses
-from paceline.audit.records import hash_tokens
-from paceline.audit.verification import verify
-from paceline.datasets import TargetCache
-from paceline.datasets.folder import load_spec
+from paceline.cache.prefixes.blocks import unseal
+from paceline.cache.prefixes.segment_folder import SegmentFolder
+from paceline.cache.targets import TargetCache
+from paceline.cache.targets.folder import load_spec
+from paceline.common.files import completions
+from paceline.common.types.errors import InvalidRequest, Unauthenticated
 from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.engine.loader import cache_folder, resolver
-from paceline.files import completions
-from paceline.guardrails.rules import read_rules
-from paceline.prefix_cache.blocks import unseal
-from paceline.prefix_cache.segment_folder import SegmentFolder
+from paceline.router.audit.chain import list_log_files, read_log_lines
+from paceline.router.audit.reading import find_responses
+from paceline.router.audit.records import hash_tokens
+from paceline.router.audit.verification import verify
 from paceline.router.tenants.auth import load_keys
+from paceline.speculation.guardrails.rules import read_rules
 from paceline.training import state
 from paceline.training.__main__ import main as train
 from paceline.training.capture.conversations import read_conversations
 from paceline.training.recipe import Recipe
-from paceline.types.errors import InvalidRequest, Unauthenticated
 from safetensors.torch import load_file, save_file
 
 from tests.unit.provenance.test_audit_log import writer_of

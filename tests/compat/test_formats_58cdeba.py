@@ -6,12 +6,14 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from paceline.advisor.__main__ import main as advise
-from paceline.audit.chain import list_log_files
-from paceline.audit.reading import find_responses
-from paceline.audit.verification import verify
-from paceline.config.router import RouterConfig
-from paceline.files import completions
+from paceline.common.config.router import RouterConfig
+from paceline.common.files import completions
+from paceline.common.types.errors import BudgetExceeded
+from paceline.common.types.requests import Budget
+from paceline.evaluation.advisor.__main__ import main as advise
+from paceline.router.audit.chain import list_log_files
+from paceline.router.audit.reading import find_responses
+from paceline.router.audit.verification import verify
 from paceline.router.routes.classifier import read_classifier
 from paceline.router.state_server import state_client
 from paceline.router.tenants.budgets.file_store import SqliteCounters
@@ -19,8 +21,6 @@ from paceline.router.tenants.budgets.former_store import former_stores
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.budgets.redis_store import RedisCounters
 from paceline.training.capture.conversations import read_conversations
-from paceline.types.errors import BudgetExceeded
-from paceline.types.requests import Budget
 
 from tests.compat.autoscaler_state import autoscaler_with
 from tests.compat.record_http import key_paths, merge_keys

@@ -9,22 +9,22 @@ from threading import Event
 
 import pytest
 import torch
-from paceline.config.learner import LearnerConfig
+from paceline.common.config.learner import LearnerConfig
+from paceline.drafters.versions.folder import LearningFolder, checksum
 from paceline.engine import numerics
 from paceline.engine.fake.engine import FakeEngine, parse_options
 from paceline.engine.loader import resolver
-from paceline.learner.cycle import run_cycle
-from paceline.learner.loop import Learner
-from paceline.learner.offline.job import adapt
-from paceline.learner.offline.options import Options
-from paceline.learner.offline.progress import AdaptProgress
-from paceline.learner.offline.run_keys import run_keys
-from paceline.learner.offline.workspace import Workspace
-from paceline.learner.responses import HELD_OUT, TRAINING
-from paceline.learner.run import Origin, Run
-from paceline.learner.serving import owning
-from paceline.learner_store.folder import LearningFolder, checksum
 from paceline.local.adapted_drafts import find_adapted
+from paceline.training.learner.cycle import run_cycle
+from paceline.training.learner.loop import Learner
+from paceline.training.learner.offline.job import adapt
+from paceline.training.learner.offline.options import Options
+from paceline.training.learner.offline.progress import AdaptProgress
+from paceline.training.learner.offline.run_keys import run_keys
+from paceline.training.learner.offline.workspace import Workspace
+from paceline.training.learner.responses import HELD_OUT, TRAINING
+from paceline.training.learner.run import Origin, Run
+from paceline.training.learner.serving import owning
 from transformers import AutoModelForCausalLM, Gemma3TextConfig
 
 from tests.compat.test_formats_cc9e22e import assert_keeps

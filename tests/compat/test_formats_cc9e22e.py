@@ -5,27 +5,27 @@ import shutil
 from pathlib import Path
 
 import pytest
-from paceline.audit.reading import find_responses
-from paceline.audit.verification import verify
-from paceline.config.learner import LearnerConfig
-from paceline.datasets import TargetCache
+from paceline.cache.targets import TargetCache
+from paceline.common.config.learner import LearnerConfig
+from paceline.common.files import completions
+from paceline.common.types.params import SamplingParams, SpeculationParams
+from paceline.common.types.requests import Budget
 from paceline.drafters.hidden import checkpoint
+from paceline.drafters.versions.folder import LearningFolder
+from paceline.drafters.versions.identity import default_folder
+from paceline.drafters.versions.traffic import list_traffic
 from paceline.engine.loader import resolver
-from paceline.files import completions
-from paceline.learner.cycle import run_cycle
-from paceline.learner.loop import Learner
-from paceline.learner.run import Run, caches_by_age
-from paceline.learner.serving import owning
-from paceline.learner_store.folder import LearningFolder
-from paceline.learner_store.identity import default_folder
-from paceline.learner_store.traffic import list_traffic
+from paceline.router.audit.reading import find_responses
+from paceline.router.audit.verification import verify
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.receipt_stores import SqliteReceipts
 from paceline.router.tenants.receipts import Receipt
-from paceline.types.params import SamplingParams, SpeculationParams
-from paceline.types.requests import Budget
+from paceline.training.learner.cycle import run_cycle
+from paceline.training.learner.loop import Learner
+from paceline.training.learner.run import Run, caches_by_age
+from paceline.training.learner.serving import owning
 
 from tests.unit.learner.test_loop import Process
 from tests.unit.provenance.kit import run

@@ -5,12 +5,12 @@ from pathlib import Path
 from unittest.mock import Mock
 
 from opentelemetry.trace import NoOpTracer
+from paceline.autoscaler.kubernetes.service import Autoscaler
+from paceline.autoscaler.kubernetes.settings import AutoscalerConfig
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.router.metrics import RouterMetrics
-from paceline.scaling.autoscaler.service import Autoscaler
-from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.telemetry.registry import MetricRegistry
 from paceline.verifier.metrics import VerifierMetrics
 

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from paceline.common.types.params import SamplingParams
 from paceline.engine.backends.cpu.native import KERNELS_ENV, Kernels, find
 from paceline.engine.backends.interface import MATMUL_ENV, FallbackReason
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.layers.projection import Projector
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
-from paceline.types.params import SamplingParams
 
 VOCAB = 301  # odd on purpose: real vocabularies need not be aligned
 GREEDY = SamplingParams(temperature=0.0)

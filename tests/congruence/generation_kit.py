@@ -3,11 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
-from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
-from paceline.engine.grammar import Grammars
-from paceline.text.codec import TextCodec
-from paceline.types.messages import (
+from paceline.common.types.messages import (
     EMPTY_PROPOSAL,
     GRAMMAR,
     Fence,
@@ -21,6 +17,10 @@ from paceline.types.messages import (
     Verdict,
     VerifyTask,
 )
+from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
+from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
+from paceline.engine.grammar import Grammars
+from paceline.text.codec import TextCodec
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 

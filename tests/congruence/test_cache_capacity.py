@@ -2,9 +2,9 @@
 
 from contextlib import closing
 
-from paceline.config.verifier import CacheConfig
-from paceline.prefix_cache.segment_folder import SegmentFolder
-from paceline.prefix_cache.usage_report import total_capacities
+from paceline.cache.prefixes.segment_folder import SegmentFolder
+from paceline.cache.prefixes.usage_report import total_capacities
+from paceline.common.config.verifier import CacheConfig
 from paceline.verifier.cache_capacity import CapacityMeter
 
 from tests.redis_deployments import cluster, free_endpoints

@@ -3,12 +3,12 @@
 from functools import partial
 from pathlib import Path
 
+from paceline.cache.prefixes.blocks import KEY_BYTES
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.segment_folder import METADATA_FILE
+from paceline.cache.prefixes.store import Store
 from paceline.cli.operations.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
-from paceline.config.verifier import CacheConfig, TargetEngineConfig, VerifierConfig
-from paceline.prefix_cache.blocks import KEY_BYTES
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.segment_folder import METADATA_FILE
-from paceline.prefix_cache.store import Store
+from paceline.common.config.verifier import CacheConfig, TargetEngineConfig, VerifierConfig
 from paceline.verifier.assembly import build_cache_tiers
 
 from bench.lib.small_cluster import small_cluster

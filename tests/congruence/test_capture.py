@@ -11,14 +11,14 @@ import numpy as np
 import pytest
 import torch
 from numpy.typing import NDArray
-from paceline.config.router import RouterConfig
-from paceline.datasets import TargetCache
-from paceline.datasets.journal import journals
-from paceline.datasets.journal import load as load_journal
-from paceline.datasets.verify import verify
+from paceline.cache.targets import TargetCache
+from paceline.cache.targets.journal import journals
+from paceline.cache.targets.journal import load as load_journal
+from paceline.cache.targets.verify import verify
+from paceline.common.config.router import RouterConfig
+from paceline.common.files.completions import load
 from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.loader.resolver import fetch
-from paceline.files.completions import load
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.tenants.auth import OPEN
 from paceline.training.capture.__main__ import main

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import TextCodec
-from paceline.types.errors import InvalidRequest, Unsupported
 from transformers import PreTrainedTokenizerFast
 
 Chat = list[dict[str, Any]]

@@ -3,8 +3,8 @@
 from typing import Any
 
 import pytest
-from paceline.config.common import EngineConfig
-from paceline.config.draft import ContinuationConfig, DraftConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import ContinuationConfig, DraftConfig
 from paceline_client import Speculation
 
 from bench.lib.small_cluster import small_cluster

@@ -5,15 +5,15 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.chains import ChainBatch
 from paceline.engine.interface import DraftSequence, Slice, StepPlan
 from paceline.engine.prepare import TorchOptions
+from paceline.engine.sampling.alternatives import runners_up_of
 from paceline.engine.torch_engine import TorchEngine
-from paceline.sampling.alternatives import runners_up_of
 from paceline.speculation.pricing import FREE, Prices
-from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.congruence.engine_tiny import GREEDY, VOCAB, configs, random_tokens, tiny_model
 from tests.fake_device import CPU, FAKE_DEVICE, FakeDeviceMode

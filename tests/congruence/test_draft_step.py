@@ -2,8 +2,8 @@
 
 import pytest
 import torch
+from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import DraftSequence, Slice
-from paceline.types.params import SamplingParams
 
 from tests.congruence.engine_tiny import GREEDY, configs, plan, random_tokens, tiny_engine
 

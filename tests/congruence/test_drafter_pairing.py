@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 import torch
 from paceline.cli.operations.status import STATUS_PATH, unused_drafter_lines
-from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.vocabulary import MAX_PADDING, VocabularyDigest
+from paceline.common.types.workers import DrafterInfo, DraftInfo, VerifierInfo
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.local.cluster import ClusterSpec, LocalWorkers
-from paceline.types.vocabulary import MAX_PADDING, VocabularyDigest
-from paceline.types.workers import DrafterInfo, DraftInfo, VerifierInfo
 from paceline_client import AsyncClient, Speculation
 from transformers import LlamaConfig
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 import transformers
 from paceline.engine.interface import Scores, Slice
+from paceline.engine.sampling.logprobs import compute_logprobs
 from paceline.engine.torch_engine import TorchEngine
-from paceline.sampling.logprobs import compute_logprobs
 from torch import Tensor
 
 from tests.congruence.engine_tiny import COMMON, configs, greedy_slice, plan, random_tokens, tiny_engine

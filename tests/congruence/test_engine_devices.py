@@ -4,9 +4,9 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from paceline.common.types.messages import Draft, SparseDistribution
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.engine.torch_engine import TorchEngine
-from paceline.types.messages import Draft, SparseDistribution
-from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine
 from tests.congruence.test_engine_features import JOINT_INPUT_NORM, ONE_LAYER

@@ -5,13 +5,13 @@ import json
 import pytest
 import torch
 import transformers
-from paceline.config.common import EngineConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.engine import architecture
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.experts import NativeExperts
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.types.errors import InvalidRequest, Unsupported
 from paceline_client import Speculation
 from safetensors.torch import load_file, save_file
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.features import HIDDEN_SIZE
 from paceline.engine.interface import HiddenStates, HiddenStatesSpec, Slice, StepPlan
@@ -13,7 +14,6 @@ from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
 from paceline.engine.torch_engine import TorchEngine
-from paceline.types.errors import InvalidRequest, Unsupported
 from torch import Tensor
 
 from tests.congruence.engine_tiny import GREEDY, configs, greedy_slice, plan, random_tokens, tiny_engine

@@ -11,6 +11,7 @@ import pytest
 import torch
 import transformers
 from huggingface_hub import split_torch_state_dict_into_shards
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.convert import convert_gguf, main
 from paceline.engine.fake.engine import fake_tokenizer_files
@@ -21,7 +22,6 @@ from paceline.engine.loader.gguf.checks import check_header
 from paceline.engine.loader.gguf.reader import read_gguf
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import TextCodec
-from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import COMMON, VOCAB, configs, random_tokens, tiny_model
 from tests.congruence.gguf_kit import Tensors, write_gguf

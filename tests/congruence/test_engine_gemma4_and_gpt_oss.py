@@ -2,13 +2,13 @@
 
 import pytest
 import torch
-from paceline.config.common import EngineConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine import architecture
 from paceline.engine.backends.cpu import native
 from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import InvalidRequest
 from paceline_client import Speculation
 from safetensors.torch import load_file, save_file
 

@@ -7,10 +7,10 @@ import gguf
 import numpy as np
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.convert import convert_gguf
 from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.loader.gguf.checks import check_header
-from paceline.types.errors import InvalidRequest
 
 from tests.congruence.gemma4_and_gpt_oss import save_model
 from tests.congruence.gguf_kit import write_tensors

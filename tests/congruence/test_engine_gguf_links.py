@@ -6,6 +6,7 @@ import shutil
 import gguf
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.convert import convert_gguf
 from paceline.engine.layers.block_formats import GGUF_FORMATS
 from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, stored_bytes, stored_tensor_names
@@ -15,7 +16,6 @@ from paceline.engine.loader.folder_check import check_folder
 from paceline.engine.loader.gguf import blocks as gguf_blocks
 from paceline.engine.loader.gguf.header import read_header
 from paceline.engine.loader.identity import fingerprint
-from paceline.types.errors import InvalidRequest
 
 from tests.congruence import test_engine_formats, test_engine_gguf_start
 from tests.congruence.engine_tiny import tiny_model

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 import transformers
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader.defaults.template_advice import missing_template_advice
 from paceline.engine.loader.gguf.checks import check_header, check_stored_header
 from paceline.engine.loader.gguf.header import Header, TensorEntry
@@ -18,7 +19,6 @@ from paceline.engine.loader.gguf.ollama import translate
 from paceline.engine.loader.gguf.settings import build_config
 from paceline.engine.loader.gguf.vocabulary import TokenType, read_vocabulary
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import InvalidRequest
 
 from tests.congruence import test_engine_gguf_hybrids as llama_cpp
 from tests.congruence.engine_tiny import tiny_model

@@ -10,7 +10,8 @@ import gguf
 import pytest
 import torch
 import transformers
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.convert import convert_gguf
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
@@ -21,7 +22,6 @@ from paceline.engine.loader.gguf.header import TENSOR_TYPES, read_header
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import TextCodec
 from paceline.text.readiness import check_prompts
-from paceline.types.errors import InvalidRequest
 from paceline.verifier.assembly import load
 
 from tests.congruence.engine_tiny import COMMON, tiny_model

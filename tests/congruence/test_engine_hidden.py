@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.features import HIDDEN_SIZE, LAYERS
 from paceline.engine.interface import HiddenStates, HiddenStatesSpec, Slice, StepPlan
 from paceline.engine.torch_engine import TorchEngine
-from paceline.types.errors import InvalidRequest, Unsupported
 
 from tests.congruence.engine_tiny import GREEDY, configs, greedy_slice, random_tokens, tiny_engine, tiny_model
 

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine import architecture
-from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import (
     COMMON,

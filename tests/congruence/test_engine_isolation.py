@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SamplingParams
 from paceline.engine import isolation
 from paceline.engine.interface import SliceResult, StepPlan
 from paceline.engine.prepare import TorchOptions
+from paceline.engine.sampling.sampler import NO_TOKEN
 from paceline.engine.torch_engine import TorchEngine
-from paceline.sampling.sampler import NO_TOKEN
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SamplingParams
 from torch import Tensor
 
 from tests.congruence.engine_tiny import VOCAB, configs, greedy_slice, plan, random_tokens, tiny_engine, tiny_model

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.layers import attention
 from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.models import llama
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.probe import ShapeProbe
 from paceline.engine.torch_engine import TorchEngine
-from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import COMMON, configs, greedy_slice, plan, random_tokens, tiny_model
 

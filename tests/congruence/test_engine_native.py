@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.fused import FusedLayer, FusedStack
 from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import Kernels
 from paceline.engine.backends.torch.linear import TiledLinear
-from paceline.types.errors import InvalidRequest, Unsupported
 from torch import Tensor
 from torch.nn import functional
 

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from paceline.config.common import EngineConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.fused import FusedStack
 from paceline.engine.backends.cpu.linear import NativeLinear, check_quantised_matmul
@@ -16,7 +17,6 @@ from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8, quantise, round_activations
 from paceline.engine.torch_engine import TorchEngine
-from paceline.types.errors import InvalidRequest
 from paceline_client import Speculation
 from torch import Tensor
 

@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 import torch
+from paceline.common.types.errors import UnsupportedModel
 from paceline.engine import architecture, isolation
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.variants import PORTABLE
 from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.states import LOG_ROWS, StateCapacity
-from paceline.types.errors import UnsupportedModel
 
 from tests.congruence.engine_tiny import greedy_slice, plan, random_tokens, tiny_engine
 from tests.congruence.hybrids import FAMILIES, config_of, hybrid_model, save

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.checks import reference
@@ -20,7 +21,6 @@ from paceline.engine.loader import subprocesses
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
-from paceline.types.errors import InvalidRequest
 from safetensors.torch import load_file, save_file
 
 from tests.congruence.engine_tiny import COMMON, VOCAB, configs, tiny_model

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
+from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import RUNNERS_UP, DraftSequence, Slice
-from paceline.types.params import SamplingParams
 
 from tests.congruence.engine_tiny import GREEDY, VOCAB, configs, plan, random_tokens, tiny_engine
 

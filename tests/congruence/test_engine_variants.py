@@ -7,6 +7,8 @@ import math
 
 import pytest
 import torch
+from paceline.common.types.errors import Unsupported
+from paceline.common.types.params import SamplingParams
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import Kernels
@@ -16,9 +18,7 @@ from paceline.engine.layers.block_formats import FORMATS, GGUF_FORMATS
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import quantise, round_activations
 from paceline.engine.numerics import numerics_class
-from paceline.sampling.sampler import Row
-from paceline.types.errors import Unsupported
-from paceline.types.params import SamplingParams
+from paceline.engine.sampling.sampler import Row
 from torch import Tensor
 
 from tests.congruence.blocks_kit import gguf_values, random_blocks, stored

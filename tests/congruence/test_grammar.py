@@ -9,15 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
-from paceline.drafters.lookups.drafter import NgramDrafter
-from paceline.drafters.model import ModelDrafter
-from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
-from paceline.engine.fake.tokenizer import VOCAB_SIZE
-from paceline.engine.grammar import GrammarLimits, Grammars, make_grammars
-from paceline.sampling.sampler import Row, sample
-from paceline.text.codec import TOKENIZER_FILE
-from paceline.types.messages import (
+from paceline.common.types.messages import (
     Fence,
     Finish,
     FinishReason,
@@ -27,7 +19,15 @@ from paceline.types.messages import (
     Verdict,
     VerifyTask,
 )
-from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
+from paceline.common.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
+from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
+from paceline.drafters.lookups.drafter import NgramDrafter
+from paceline.drafters.model import ModelDrafter
+from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
+from paceline.engine.fake.tokenizer import VOCAB_SIZE
+from paceline.engine.grammar import GrammarLimits, Grammars, make_grammars
+from paceline.engine.sampling.sampler import Row, sample
+from paceline.text.codec import TOKENIZER_FILE
 
 from tests.congruence.generation_kit import GenerationRun
 from tests.unit.draft.draft_kit import RecordingEngine

@@ -5,11 +5,11 @@ import random
 import re
 
 import pytest
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.engine.grammar import Grammars, make_grammars
 from paceline.engine.loader.resolver import resolve
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import TextCodec
-from paceline.types.params import Grammar, GrammarKind
 
 pytestmark = pytest.mark.model
 

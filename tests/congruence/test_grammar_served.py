@@ -11,17 +11,17 @@ from typing import Any
 
 import httpx
 import pytest
-from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig
-from paceline.config.router import RouterConfig
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.runtime.rpc.server import WorkerServer
 from paceline.draft import assembly as draft_assembly
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
-from paceline.runtime.rpc.server import WorkerServer
 from paceline.verifier import assembly as verifier_assembly
 from paceline.verifier import service as verifier_service
 from paceline_client import AsyncClient, InvalidRequestError, Speculation

@@ -11,10 +11,10 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.config.draft import DraftConfig, HiddenDrafterConfig
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig
-from paceline.runtime.rpc.trust import OPEN, Connect
-from paceline.types.errors import InvalidRequest
+from paceline.common.config.draft import DraftConfig, HiddenDrafterConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.runtime.rpc.trust import OPEN, Connect
+from paceline.common.types.errors import InvalidRequest
 from paceline.verifier.assembly import load
 from paceline_client import AsyncClient, Speculation
 

@@ -2,7 +2,7 @@
 
 import pytest
 import pytest_asyncio
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig
 
 from bench.lib.pictures import image_part
 from tests.congruence.image_cases import ANSWER, CHAT, ask

@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import grpc
 import pytest
 import pytest_asyncio
-from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig, HiddenDrafterConfig
-from paceline.config.verifier import CacheConfig, ImagesConfig, TargetEngineConfig, VerifierConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import DraftConfig, HiddenDrafterConfig
+from paceline.common.config.verifier import CacheConfig, ImagesConfig, TargetEngineConfig, VerifierConfig
 from paceline.telemetry import names
 from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans

@@ -5,8 +5,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paceline.config.loading import parse
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.loading import parse
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.kv_cache.capacity import KvBudget
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.kv_cache.plan import KvCosts, KvDemand, plan_cache
@@ -15,7 +16,6 @@ from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.spec import ClusterSpec
-from paceline.types.errors import InvalidRequest
 from paceline.verifier.assembly import load
 from tokenizers import Tokenizer, decoders, models
 

@@ -3,6 +3,7 @@
 import pytest
 import torch
 import transformers
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.checks.first_load import LoadChecks
 from paceline.engine.convert import main
 from paceline.engine.layers.matrix import StoredMatrix
@@ -14,7 +15,6 @@ from paceline.engine.models import llama
 from paceline.engine.models.layer_sample import representatives
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
-from paceline.types.errors import InvalidRequest
 
 from tests.congruence import gemma4_and_gpt_oss, hybrids
 from tests.congruence.engine_tiny import COMMON, tiny_model

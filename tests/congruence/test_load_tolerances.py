@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine import probe
 from paceline.engine.backends import unfused
 from paceline.engine.checks.reference import TOLERANCE_ENV, Reference
 from paceline.engine.layers import attention
-from paceline.types.errors import InvalidRequest
 
 from tests.congruence.test_engine_fusion import FAMILIES, engine_of, model_with_random_norms
 

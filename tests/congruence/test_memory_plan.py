@@ -5,6 +5,7 @@ import json
 import pytest
 import torch
 import transformers
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine import probe
 from paceline.engine.assembly import EngineSpec
 from paceline.engine.kv_cache.capacity import KvBudget
@@ -19,7 +20,6 @@ from paceline.local.gpu.model_size import model_size
 from paceline.local.memory import needed_bytes, plan_memory
 from paceline.local.spec import ClusterSpec
 from paceline.training.adaptation.answers import target_spec
-from paceline.types.errors import InvalidRequest
 
 from bench.cache.conversation.published import CONFIGS, costs_of
 from tests.congruence import gemma4_and_gpt_oss, hybrids

@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 import transformers
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VerifierConfig
 from paceline.engine import numerics
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.fake.tokenizer import fake_tokenizer_files

@@ -5,8 +5,9 @@ from itertools import count, pairwise
 
 import pytest
 import torch
-from paceline.config.draft import DraftConfig, HiddenDrafterConfig
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.config.draft import DraftConfig, HiddenDrafterConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.drafters.hidden.backend import BlockRequest, ContextFeatures
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.loading import read_projector
@@ -22,7 +23,6 @@ from paceline.engine.prepare import TorchOptions
 from paceline.local.auto_draft import choose_draft
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.speculation.pricing import Prices
-from paceline.types.params import SamplingParams, VerificationMode
 from paceline_client import Speculation
 from torch.nn import functional
 

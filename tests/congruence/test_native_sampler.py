@@ -9,11 +9,11 @@ import pytest
 import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from paceline.common.types.params import SamplingParams
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.sampler import NativeSampler
-from paceline.sampling.logits_processors import LogitsProcessor
-from paceline.sampling.sampler import Row, probabilities, sample
-from paceline.types.params import SamplingParams
+from paceline.engine.sampling.logits_processors import LogitsProcessor
+from paceline.engine.sampling.sampler import Row, probabilities, sample
 from torch import Tensor
 
 pytestmark = pytest.mark.multithreaded

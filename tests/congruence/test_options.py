@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 import torch
+from paceline.common.types.messages import (
+    SessionOpen,
+)
+from paceline.common.types.params import SamplingParams
 from paceline.drafters.interface import Drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
-from paceline.sampling.sampler import Row, sample
-from paceline.types.messages import (
-    SessionOpen,
-)
-from paceline.types.params import SamplingParams
+from paceline.engine.sampling.sampler import Row, sample
 
 from tests.congruence.generation_kit import GenerationRun
 from tests.unit.sampling.logits_processors_reference import shaped_slowly

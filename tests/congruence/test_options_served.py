@@ -7,9 +7,9 @@ import httpx
 import pytest
 import pytest_asyncio
 import torch
+from paceline.common.types.params import SamplingParams
 from paceline.engine.fake.engine import FakeEngine
-from paceline.sampling.sampler import Row, sample
-from paceline.types.params import SamplingParams
+from paceline.engine.sampling.sampler import Row, sample
 from paceline_client import AsyncClient, InvalidRequestError, Speculation
 
 from bench.lib.small_cluster import small_cluster

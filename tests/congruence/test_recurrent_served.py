@@ -5,14 +5,14 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
-from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.tiers import TieredCache, WritePolicy
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.errors import Unsupported
+from paceline.common.types.messages import Verdict
 from paceline.draft.engines import load_draft_engine
 from paceline.engine.kv_cache.states import StateCapacity
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.tiers import TieredCache, WritePolicy
-from paceline.types.errors import Unsupported
-from paceline.types.messages import Verdict
 from paceline.verifier.sessions import VerifierLimits
 
 from tests.congruence.engine_tiny import VOCAB, random_tokens, tiny_engine

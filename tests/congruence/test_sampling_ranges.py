@@ -10,15 +10,15 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from paceline.common.types import wire
+from paceline.common.types.messages import Draft, SparseDistribution
+from paceline.common.types.params import MIN_TEMPERATURE, SamplingParams, VerificationMode
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.sampler import NativeSampler
-from paceline.sampling.batch_sampler import draw
-from paceline.sampling.logits_processors import make_logits_processor
-from paceline.sampling.sampler import Row, probabilities, processed_logits, sample
-from paceline.sampling.truncation import candidate_tokens
-from paceline.types import wire
-from paceline.types.messages import Draft, SparseDistribution
-from paceline.types.params import MIN_TEMPERATURE, SamplingParams, VerificationMode
+from paceline.engine.sampling.batch_sampler import draw
+from paceline.engine.sampling.logits_processors import make_logits_processor
+from paceline.engine.sampling.sampler import Row, probabilities, processed_logits, sample
+from paceline.engine.sampling.truncation import candidate_tokens
 from torch import Tensor
 
 VOCAB = 150

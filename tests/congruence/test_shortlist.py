@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.expansion import expand_rows
@@ -12,9 +13,8 @@ from paceline.engine.interface import MAX_RUNNERS_UP, DraftSequence
 from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.loader import resolver
-from paceline.sampling.logits_processors import LogitsProcessor
-from paceline.sampling.sampler import Row, sample
-from paceline.types.params import SamplingParams, VerificationMode
+from paceline.engine.sampling.logits_processors import LogitsProcessor
+from paceline.engine.sampling.sampler import Row, sample
 
 from bench.engine.draft_head.agreement import CASES, HeadPair, rows_of
 from bench.engine.draft_head.states import ENGLISH, OTHER_LANGUAGES, continuation_states

@@ -5,8 +5,8 @@ import random
 import pytest
 import torch
 import transformers
+from paceline.cache.prefixes.tiers import WritePolicy
 from paceline.engine.kv_cache.capacity import KvBudget
-from paceline.prefix_cache.tiers import WritePolicy
 
 from tests.congruence import gemma4_and_gpt_oss
 from tests.congruence.engine_tiny import COMMON, configs, random_tokens, tiny_engine

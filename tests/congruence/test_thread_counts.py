@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 import torch
 import transformers
+from paceline.common.types.params import SamplingParams
 from paceline.engine import numerics
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.variants import PORTABLE
-from paceline.types.params import SamplingParams
 
 from bench.engine.cores.__main__ import BARS, WHOLE_STEP, speedups
 from bench.engine.cores.work import ANY_THREAD, Cost, Work, duration

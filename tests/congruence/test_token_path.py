@@ -11,7 +11,7 @@ from types import FrameType
 
 import paceline
 import pytest
-from paceline.config.verifier import CacheConfig, TargetEngineConfig, VerifierConfig
+from paceline.common.config.verifier import CacheConfig, TargetEngineConfig, VerifierConfig
 from paceline_client import Speculation
 
 from bench.lib.small_cluster import small_cluster

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from paceline.common.types.requests import MessageBody, Toolbox, ToolCall, ToolResult
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
-from paceline.types.requests import MessageBody, Toolbox, ToolCall, ToolResult
 from transformers import PreTrainedTokenizerFast
 
 from tests.congruence.test_chat_templates import TOKENS, write_model_folder

@@ -9,11 +9,11 @@ import pytest
 from google.protobuf.message import Message
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.types import wire
-from paceline.types.capabilities import NATIVE, VLLM, Capabilities
-from paceline.types.errors import InvalidRequest
-from paceline.types.features import FeatureChunk, FeatureWant, Feed
-from paceline.types.messages import (
+from paceline.common.types import wire
+from paceline.common.types.capabilities import NATIVE, VLLM, Capabilities
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.features import FeatureChunk, FeatureWant, Feed
+from paceline.common.types.messages import (
     DIGEST_BYTES,
     NO_PROPOSER,
     NO_TRACE,
@@ -38,9 +38,9 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.params import SamplingParams, VerificationMode
-from paceline.types.vocabulary import VocabularyDigest
-from paceline.types.workers import CacheTier, CacheUsage, ComputeResources, TierCapacity
+from paceline.common.types.params import SamplingParams, VerificationMode
+from paceline.common.types.vocabulary import VocabularyDigest
+from paceline.common.types.workers import CacheTier, CacheUsage, ComputeResources, TierCapacity
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.types import wire
-from paceline.types.draft_tree import TOKEN_BYTES, Commit, Commits, DraftTree, Paths, Trees, TreeUpdate
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import (
+from paceline.common.types import wire
+from paceline.common.types.draft_tree import TOKEN_BYTES, Commit, Commits, DraftTree, Paths, Trees, TreeUpdate
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.messages import (
     DraftResult,
     DraftTask,
     Fence,

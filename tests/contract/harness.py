@@ -4,8 +4,8 @@ import random
 from dataclasses import dataclass, field, replace
 
 import transformers
-from paceline.types.messages import Resync, SessionOpen
-from paceline.types.params import SamplingParams
+from paceline.common.types.messages import Resync, SessionOpen
+from paceline.common.types.params import SamplingParams
 from paceline.verifier.assembly import build_grammar_compiler, build_verifier
 
 from tests.unit.verifier.round_engine_kit import run_step

@@ -5,11 +5,11 @@ from itertools import takewhile
 
 import pytest
 import torch
+from paceline.common.types.capabilities import required_options
+from paceline.common.types.errors import Unsupported
+from paceline.common.types.messages import FinishReason, ResyncReason, TokenSource
+from paceline.common.types.params import Grammar, GrammarKind, VerificationMode
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE
-from paceline.types.capabilities import required_options
-from paceline.types.errors import Unsupported
-from paceline.types.messages import FinishReason, ResyncReason, TokenSource
-from paceline.types.params import Grammar, GrammarKind, VerificationMode
 from paceline.verifier.sessions import PREEMPT_IDLE_S
 
 from tests.contract.harness import CONTEXT, KV_TOKENS, STEP_TOKENS, Harness, params, random_prompt

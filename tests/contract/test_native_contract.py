@@ -1,5 +1,5 @@
 import pytest
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline.verifier.assembly import load
 
 from tests.contract.harness import KV_TOKENS, STEP_TOKENS, save_target

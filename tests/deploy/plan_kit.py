@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from paceline.config.loading import expand_env
+from paceline.common.config.loading import expand_env
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 
 from tests.deploy.helm import Object, ToolError, named

@@ -17,8 +17,8 @@ from pathlib import Path
 import grpc
 import httpx
 from grpc_health.v1 import health_pb2, health_pb2_grpc
+from paceline.common.runtime.machine.ports import authority, bracketed
 from paceline.local.spec import SHIPPED
-from paceline.runtime.machine.ports import authority, bracketed
 
 from tests import redis_servers
 from tests.deploy.helm import Object

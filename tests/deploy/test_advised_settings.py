@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 import yaml
-from paceline.advisor.advice import DrafterOption, Method, Target
-from paceline.config.draft import DraftConfig
-from paceline.config.loading import expand_env, parse
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.loading import expand_env, parse
+from paceline.common.config.verifier import VerifierConfig
 from paceline.drafters.selection import auto_model, default_drafter, draft_weights, drafter_names
+from paceline.evaluation.advisor.advice import DrafterOption, Method, Target
 from paceline.local.spec import SHIPPED
 
 from tests.deploy import helm

@@ -17,18 +17,18 @@ import jsonschema
 import kubernetes_validate
 import pytest
 import yaml
-from paceline.config.draft import DraftConfig
-from paceline.config.loading import expand_env, parse
-from paceline.config.router import RouterConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.loading import expand_env, parse
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.programs.command import service_command
+from paceline.common.types.errors import InvalidRequest
 from paceline.discovery import rollout
 from paceline.drafters.selection import default_drafter, drafter_names
-from paceline.guardrails.rules import RuleBook, read_rules
 from paceline.local.pods.__main__ import cli as plan_command
 from paceline.local.pods.settings import PodPlan
 from paceline.router.routes.loading import read_routes_config
-from paceline.runtime.programs.command import service_command
+from paceline.speculation.guardrails.rules import RuleBook, read_rules
 from paceline.telemetry.metrics import METRICS
-from paceline.types.errors import InvalidRequest
 
 from tests.deploy import helm
 from tests.deploy.helm import CHART, Object, ToolError, containers, named, objects_of, pod_specs, rendered, values_of

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from paceline.audit.reading import read_responses
+from paceline.router.audit.reading import read_responses
 from paceline_client import Client, Speculation
 
 from tests.deploy import helm

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from paceline.runtime.programs.process import READY_PREFIX
+from paceline.common.runtime.programs.process import READY_PREFIX
 from paceline.telemetry import names
 
 from bench.lib.otlp_collector import ThreadedCollector

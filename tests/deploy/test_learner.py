@@ -4,11 +4,11 @@ import json
 
 import pytest
 import yaml
-from paceline.config.draft import DraftConfig
-from paceline.config.learner import LearnerConfig
-from paceline.config.loading import parse
-from paceline.config.router import RouterConfig
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.learner import LearnerConfig
+from paceline.common.config.loading import parse
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.verifier import VerifierConfig
 
 from tests.deploy import helm
 from tests.deploy.helm import Object, ToolError, manifest, named, objects_of, pod_specs, rendered, values_of

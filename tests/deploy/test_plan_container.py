@@ -4,8 +4,8 @@ import shutil
 from pathlib import Path
 
 import pytest
-from paceline.config.draft import DraftConfig
-from paceline.config.loading import parse
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.loading import parse
 from paceline.drafters.selection import auto_model
 from paceline.local import vllm_launch
 
@@ -20,7 +20,7 @@ from tests.unit.cli.test_published_drafters import publish, write_4_bit_target
 ROOMY = {"resources": {"limits": {"memory": "100Gi"}}}
 READ_TOKENIZER = """
 import sys
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
 from paceline.draft.assembly import assemble
 assemble(DraftConfig(engine={"model": "fake:"}, target=sys.argv[1]), print)
 """

@@ -4,9 +4,9 @@ import json
 
 import pytest
 import yaml
-from paceline.config.draft import DraftConfig
+from paceline.autoscaler.planning.settings import Goals
+from paceline.common.config.draft import DraftConfig
 from paceline.local.gpu.engine_choice import NATIVE_SETTINGS
-from paceline.scaling.planning.settings import Goals
 
 from tests.deploy.helm import CHART, DEPLOY, ToolError, named, objects_of, rendered, run
 from tests.deploy.plan_kit import pod_of

@@ -4,9 +4,9 @@ import asyncio
 
 import httpx
 import pytest
-from paceline.audit.reading import find_responses
-from paceline.learner_store.folder import LearningFolder
+from paceline.drafters.versions.folder import LearningFolder
 from paceline.local.cluster import ClusterSpec, LocalCluster
+from paceline.router.audit.reading import find_responses
 from paceline_client import AsyncClient, InvalidRequestError, Speculation
 
 from tests.acceptance.hostile import tiny_model

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paceline.advisor.advice import Advice
-from paceline.advisor.report.html import render_html
+from paceline.evaluation.advisor.advice import Advice
+from paceline.evaluation.advisor.report.html import render_html
 
 from tests.e2e.browser import PHONE, blank_page, on_browser_loop
 from tests.unit.advisor.sample_advice import HOSTILE_SHOWN, SAMPLES, SOURCE

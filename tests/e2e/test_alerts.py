@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+from paceline.common.redis_client.local_server import STATE_OPTIONS
 from paceline.local.cluster import ClusterSpec
-from paceline.redis_client.local_server import STATE_OPTIONS
 from paceline_client import AsyncClient
 
 from bench.lib.ports import free_port

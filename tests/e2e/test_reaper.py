@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from paceline.runtime.programs.reaper import MARKER_VARIABLE, kill_processes
+from paceline.common.runtime.programs.reaper import MARKER_VARIABLE, kill_processes
 
 from tests.waiting import FOREVER_S, PATIENCE_S
 

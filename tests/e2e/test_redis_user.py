@@ -4,9 +4,9 @@ import re
 
 import httpx
 import pytest
+from paceline.common.redis_client.keyspace import RECORD_PREFIX
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
-from paceline.redis_client.keyspace import RECORD_PREFIX
 from redis.asyncio import Redis
 
 from bench.lib.machine import ROOT

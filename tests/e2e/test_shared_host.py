@@ -6,8 +6,8 @@ from typing import Any
 import grpc
 import psutil
 import pytest
-from paceline.runtime.rpc.trust import OPEN
-from paceline.types import wire
+from paceline.common.runtime.rpc.trust import OPEN
+from paceline.common.types import wire
 from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub

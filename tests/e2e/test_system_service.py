@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
-from paceline.runtime.programs.stop_order import HOLD_WAIT_S
+from paceline.common.runtime.programs.stop_order import HOLD_WAIT_S
 
 from tests.e2e.hosting import PATIENT
 from tests.e2e.programs import UpProcess, up

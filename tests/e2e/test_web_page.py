@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
+from paceline.common.types.params import SpeculationMode, SpeculationParams
 from paceline.router.http.app import http_app
 from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN, Caller, Keys
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
 from paceline.telemetry import names
-from paceline.types.params import SpeculationMode, SpeculationParams
 
 from tests.e2e.browser import PHONE, blank_page, on_browser_loop
 from tests.scripted_model import Script, scripted_cluster, tokenizer_files

@@ -5,7 +5,7 @@ import random
 from contextlib import asynccontextmanager
 
 import pytest
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline.router.tenants.auth import Caller, Keys
 from PIL import Image
 

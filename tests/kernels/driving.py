@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from paceline.common.types.errors import Unavailable
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.variants import PORTABLE, SOURCES, VARIANTS, Variant
 from paceline.engine.loader import cache_folder, subprocesses
-from paceline.types.errors import Unavailable
 
 RECORDED = Path(__file__).with_name("recorded.bin")
 FOREIGN = "aarch64"

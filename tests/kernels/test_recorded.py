@@ -5,8 +5,8 @@ import re
 from pathlib import Path
 
 import pytest
+from paceline.common.types.errors import Unavailable
 from paceline.engine.backends.cpu.variants import BLOCK_MATMUL_REVISION, NUMERICS_REVISIONS, PORTABLE, SOURCES, Variant
-from paceline.types.errors import Unavailable
 
 from tests.kernels import driving
 from tests.kernels.calls import file_of

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 from pathlib import Path
 
+from paceline.common.runtime.machine.ports import authority
 from paceline.engine.loader.cache_folder import cache_root
-from paceline.runtime.machine.ports import authority
 
 ROOT = Path(__file__).resolve().parents[2]
 TOOLS = (ROOT / ".tools").resolve()

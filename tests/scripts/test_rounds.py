@@ -7,16 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from paceline.router.rounds.actions import Open, RoundObserver
-from paceline.router.rounds.policy import RoundPolicy
-from paceline.router.rounds.rounds import Rounds
-from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.router.rounds.workers.table import Workers
-from paceline.speculation.steering import Restriction, Scope, Steering
-from paceline.types.capabilities import VLLM, Capabilities
-from paceline.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate, join_paths, pack_fractions
-from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, StaleLease, Unavailable
-from paceline.types.messages import (
+from paceline.common.types.capabilities import VLLM, Capabilities
+from paceline.common.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate, join_paths, pack_fractions
+from paceline.common.types.errors import InvalidRequest, Overloaded, PacelineError, StaleLease, Unavailable
+from paceline.common.types.messages import (
     GRAMMAR,
     HEAD,
     DraftResult,
@@ -34,9 +28,15 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams, VerificationMode
-from paceline.types.requests import Committed, Completed, Event, Started
-from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, HeadInfo, Side, VerifierInfo
+from paceline.common.types.params import SamplingParams, SpeculationMode, SpeculationParams, VerificationMode
+from paceline.common.types.requests import Committed, Completed, Event, Started
+from paceline.common.types.workers import ComputeResources, DrafterInfo, DraftInfo, HeadInfo, Side, VerifierInfo
+from paceline.router.rounds.actions import Open, RoundObserver
+from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.rounds import Rounds
+from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.router.rounds.workers.table import Workers
+from paceline.speculation.steering import Restriction, Scope, Steering
 
 from tests.packed_drafts import commit_rows, path_after
 from tests.scripts import check

@@ -4,17 +4,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from paceline.common.types.draft_tree import Commits, Trees, TreeUpdate
+from paceline.common.types.errors import PacelineError
+from paceline.common.types.facts import RoundFact
+from paceline.common.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
+from paceline.common.types.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationMode
+from paceline.common.types.requests import Committed, Completed, Event, Started
+from paceline.common.types.workers import Member, Release, Side
 from paceline.router.rounds.actions import Open
 from paceline.router.rounds.sessions.session import Phase, SessionSpec
 from paceline.router.rounds.workers.membership import MembershipChange
 from paceline.speculation.steering import Restriction, Scope, Steering
-from paceline.types.draft_tree import Commits, Trees, TreeUpdate
-from paceline.types.errors import PacelineError
-from paceline.types.facts import RoundFact
-from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
-from paceline.types.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationMode
-from paceline.types.requests import Committed, Completed, Event, Started
-from paceline.types.workers import Member, Release, Side
 from paceline.verifier.streams import Heartbeats
 
 from bench.round_simulator.router import VirtualRouter

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from paceline.types.draft_tree import DraftTree, Trees
-from paceline.types.messages import EMPTY_PROPOSAL, Proposal, Verdict, VerifyResult, VerifyTask
+from paceline.common.types.draft_tree import DraftTree, Trees
+from paceline.common.types.messages import EMPTY_PROPOSAL, Proposal, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.native.verifier import NativeVerifier
 
 from tests.packed_drafts import path_after

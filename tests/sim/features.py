@@ -5,13 +5,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
+from paceline.common.types.features import FeatureChunk
+from paceline.common.types.messages import Proposal, SparseDistribution
+from paceline.common.types.wire import from_chunk, from_want, to_chunk, to_want
 from paceline.drafters.interface import DraftRequest, DraftSession, Features
 from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.fake.features import HIDDEN_SIZE
 from paceline.engine.layers.projection import Projector
-from paceline.types.features import FeatureChunk
-from paceline.types.messages import Proposal, SparseDistribution
-from paceline.types.wire import from_chunk, from_want, to_chunk, to_want
 from paceline.verifier.feeds import FeatureRange
 
 from tests.sim.workers import SimDraft, SimVerifier

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from paceline.runtime.worker.streams import RouterStream, Streams
-from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
+from paceline.common.runtime.worker.streams import RouterStream, Streams
+from paceline.common.types.errors import DeadlineExceeded, PacelineError, Unavailable
 
 from tests.sim.workers import SimDraft, SimVerifier
 from tests.sim.world import World

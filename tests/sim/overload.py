@@ -3,13 +3,13 @@
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from paceline.placement.fair_queue import FairQueue
-from paceline.placement.start import LatencyTargets
-from paceline.placement.ticket import Ticket, Work
+from paceline.common.types.errors import Overloaded, Unavailable
+from paceline.common.types.requests import Completed, Quota, Started
+from paceline.router.placement.fair_queue import FairQueue
+from paceline.router.placement.start import LatencyTargets
+from paceline.router.placement.ticket import Ticket, Work
 from paceline.router.rounds.holding import POLL_S
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.types.errors import Overloaded, Unavailable
-from paceline.types.requests import Completed, Quota, Started
 
 from tests.sim.cluster import Cluster
 from tests.sim.properties import check, check_after_settling, check_tokens

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import SessionOpen, TokenSource
-from paceline.types.requests import Completed, Started
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.messages import SessionOpen, TokenSource
+from paceline.common.types.requests import Completed, Started
 
 from tests.sim.cluster import Cluster
 from tests.sim.scenario import Outcome

@@ -3,9 +3,9 @@
 from collections import Counter
 from typing import NamedTuple
 
-from paceline.types.draft_tree import Paths, Trees
-from paceline.types.facts import RoundFact
-from paceline.types.messages import Proposal, Verdict
+from paceline.common.types.draft_tree import Paths, Trees
+from paceline.common.types.facts import RoundFact
+from paceline.common.types.messages import Proposal, Verdict
 
 from tests.packed_drafts import path_after
 

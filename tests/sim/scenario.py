@@ -5,12 +5,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
+from paceline.common.types.errors import Overloaded, PacelineError, Unavailable
+from paceline.common.types.messages import MAX_CREDIT
+from paceline.common.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.requests import Committed, Completed, Event
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.types.errors import Overloaded, PacelineError, Unavailable
-from paceline.types.messages import MAX_CREDIT
-from paceline.types.params import SpeculationMode, SpeculationParams
-from paceline.types.requests import Committed, Completed, Event
 
 from tests.sim.network import NetworkConditions
 from tests.sim.workers import StepCost

@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
+from paceline.autoscaler.kubernetes.scraping import ActivityTracker
+from paceline.autoscaler.planning.performance import Performance
+from paceline.autoscaler.planning.settings import Profile
 from paceline.router.metrics import RouterMetrics
-from paceline.scaling.autoscaler.scraping import ActivityTracker
-from paceline.scaling.planning.performance import Performance
-from paceline.scaling.planning.settings import Profile
 from paceline.telemetry.registry import MetricRegistry
 
 from tests.sim.cluster import Cluster

@@ -5,10 +5,10 @@ from dataclasses import asdict, replace
 from typing import Any
 
 import pytest
+from paceline.common.types.messages import SessionOpen
+from paceline.common.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.workers import Side
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.types.messages import SessionOpen
-from paceline.types.params import SpeculationMode, SpeculationParams
-from paceline.types.workers import Side
 
 from tests.sim.cluster import DRAIN_TIMEOUT_S, HEARTBEAT_S, Cluster
 from tests.sim.network import NetworkConditions

@@ -5,8 +5,8 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
-from paceline.types.params import SpeculationMode, SpeculationParams
-from paceline.types.workers import Side
+from paceline.common.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.workers import Side
 
 from tests.sim.cluster import Cluster
 from tests.sim.network import NetworkConditions

@@ -3,14 +3,14 @@
 from collections import Counter
 from dataclasses import replace
 
-from paceline.advisor.step_times import Overheads, StepTimes
+from paceline.common.types.params import SpeculationParams
+from paceline.common.types.requests import Committed
+from paceline.common.types.workers import ComputeResources
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
+from paceline.evaluation.advisor.step_times import Overheads, StepTimes
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.controller import Mode
-from paceline.types.params import SpeculationParams
-from paceline.types.requests import Committed
-from paceline.types.workers import ComputeResources
 
 from bench.round_simulator.cluster import VirtualCluster
 from bench.round_simulator.events import StepClock

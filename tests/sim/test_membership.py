@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from paceline.types.workers import Side
+from paceline.common.types.workers import Side
 
 from tests.sim.cluster import Cluster
 from tests.sim.properties import check

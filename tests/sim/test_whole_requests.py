@@ -1,7 +1,7 @@
 """Default settings against plain decoding, for whole requests from a cold start."""
 
 import pytest
-from paceline.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.params import SpeculationMode, SpeculationParams
 
 from tests.sim.whole_requests import GPU_DRAFT, PLAIN, Request, Run, speedup
 

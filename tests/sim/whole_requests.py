@@ -4,15 +4,15 @@ import random
 from dataclasses import dataclass, field, replace
 from functools import cache
 
-from paceline.advisor.recording import Exchange, Prediction, Recording
-from paceline.advisor.step_times import SHARED_CORES, SPARE_CORES, StepTimes
+from paceline.common.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.common.types.requests import Committed
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.selection import CPU_WINDOW_TOKENS
+from paceline.evaluation.advisor.recording import Exchange, Prediction, Recording
+from paceline.evaluation.advisor.step_times import SHARED_CORES, SPARE_CORES, StepTimes
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.types.requests import Committed
 
 from bench.round_simulator.cluster import VirtualCluster
 from bench.round_simulator.events import StepClock

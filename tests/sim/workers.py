@@ -7,6 +7,10 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import ClassVar
 
+from paceline.common.types.draft_tree import Commits, Trees
+from paceline.common.types.errors import draining_refusal
+from paceline.common.types.messages import MAX_CREDIT, DraftTask, Resync, ResyncReason, SessionOpen, VerifyTask
+from paceline.common.types.workers import ComputeResources, DrafterInfo, DraftInfo, VerifierInfo
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.choice import create_auto_drafter
@@ -18,15 +22,11 @@ from paceline.engine import isolation
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.interface import FeatureRows, Slice, StepPlan, StepResult
 from paceline.engine.layers.projection import Projector
-from paceline.sampling.alternatives import likeliest_tokens
-from paceline.sampling.dense_sampler import sample_dense
-from paceline.sampling.sampler import Row
+from paceline.engine.sampling.alternatives import likeliest_tokens
+from paceline.engine.sampling.dense_sampler import sample_dense
+from paceline.engine.sampling.sampler import Row
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import resume
-from paceline.types.draft_tree import Commits, Trees
-from paceline.types.errors import draining_refusal
-from paceline.types.messages import MAX_CREDIT, DraftTask, Resync, ResyncReason, SessionOpen, VerifyTask
-from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, VerifierInfo
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.sessions import VerifierLimits

@@ -10,8 +10,8 @@ from fractions import Fraction
 from functools import cache
 
 import torch
-from paceline.sampling.rejection import accepts, residual
-from paceline.types.messages import SparseDistribution
+from paceline.common.types.messages import SparseDistribution
+from paceline.engine.sampling.rejection import accepts, residual
 
 from tests.agreement import agree
 from tests.theorems.coupling import Distribution

@@ -4,9 +4,9 @@ import math
 
 import pytest
 import torch
-from paceline.sampling.noise import BLOCK, Noise
-from paceline.sampling.sampler import Row, probabilities, sample
-from paceline.types.params import SamplingParams
+from paceline.common.types.params import SamplingParams
+from paceline.engine.sampling.noise import BLOCK, Noise
+from paceline.engine.sampling.sampler import Row, probabilities, sample
 from scipy import integrate, stats
 
 DRAWS = 20_000

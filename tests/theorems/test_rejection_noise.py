@@ -12,7 +12,7 @@ from itertools import product
 from typing import NamedTuple
 
 import pytest
-from paceline.sampling.rejection import accepts
+from paceline.engine.sampling.rejection import accepts
 
 from tests.agreement import agree
 

@@ -2,9 +2,9 @@
 
 from array import array
 
-from paceline.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate, join_paths, pack_fractions
-from paceline.types.messages import GRAMMAR, TokenSource
-from paceline.types.params import Grammar, GrammarKind
+from paceline.common.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate, join_paths, pack_fractions
+from paceline.common.types.messages import GRAMMAR, TokenSource
+from paceline.common.types.params import Grammar, GrammarKind
 
 from tests.contract.harness import MAX_STEPS, params, random_prompt
 from tests.contract.suite import SEEDED

@@ -7,15 +7,15 @@ from dataclasses import dataclass, replace
 import grpc
 import torch
 import transformers
-from paceline.config.verifier import CacheConfig
+from paceline.common.config.verifier import CacheConfig
+from paceline.common.redis_client.keyspace import RECORD_PREFIX
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.types import wire
+from paceline.common.types.messages import Verdict
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.round_engine import BatchUpdate
-from paceline.redis_client.keyspace import RECORD_PREFIX
-from paceline.runtime.rpc.server import WorkerServer
 from paceline.speculation.step_shape import StepPrices, StepProfile
-from paceline.types import wire
-from paceline.types.messages import Verdict
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier.assembly import LoadedRoundEngine, build_target_tiers, build_verifier

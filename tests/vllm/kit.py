@@ -2,14 +2,14 @@
 
 import torch
 import transformers
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.loader.resolver import resolve
 from paceline.engine.loader.tokenizer import served_files
-from paceline.sampling.logits_processors import make_logits_processor
-from paceline.sampling.sampler import Row, sample
+from paceline.engine.sampling.logits_processors import make_logits_processor
+from paceline.engine.sampling.sampler import Row, sample
 from paceline.speculation.step_shape import StepPrices, StepProfile
-from paceline.types.params import Grammar, GrammarKind
 from paceline.verifier.assembly import LoadedRoundEngine, build_grammar_compiler
 from paceline.verifier.model_files import read_projectors
 

@@ -5,10 +5,10 @@ import json
 from pathlib import Path
 
 import pytest
-from paceline.advisor.advice import DrafterOption, Method, Target
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.__main__ import main as drafter_command
 from paceline.engine.loader.identity import fingerprint
+from paceline.evaluation.advisor.advice import DrafterOption, Method, Target
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES
 from vllm.config import SpeculativeConfig
 from vllm.engine.arg_utils import AsyncEngineArgs

@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 import pytest
-from paceline.types.prefix_memo import RUN_TOKENS
+from paceline.common.types.prefix_memo import RUN_TOKENS
 from paceline.vllm_adapter.block_hashes import RememberingHasher
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.sampling_params import SamplingParams

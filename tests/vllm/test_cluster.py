@@ -10,11 +10,11 @@ import httpx
 import pytest
 import torch
 import transformers
+from paceline.common.types.params import SamplingParams
 from paceline.engine.loader import resolver
+from paceline.engine.sampling.sampler import Row, sample
 from paceline.local.cluster import ClusterSpec
-from paceline.sampling.sampler import Row, sample
 from paceline.telemetry import names
-from paceline.types.params import SamplingParams
 from paceline_client import AsyncClient, InvalidRequestError, Speculation
 
 from bench.lib.otlp_collector import ThreadedCollector

@@ -3,7 +3,7 @@
 from contextlib import closing
 
 import pytest
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
 from paceline.engine.loader.resolver import LocalModel
 from paceline.vllm_adapter import loading
 

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 import torch
+from paceline.common.types.features import Feed
+from paceline.common.types.messages import TokenSource
 from paceline.drafters.hidden.loading import read_projector
 from paceline.engine.fake.tokenizer import VOCAB_SIZE
 from paceline.engine.round_engine import BatchUpdate, Grant, NewRequest
-from paceline.types.features import Feed
-from paceline.types.messages import TokenSource
 from paceline.verifier.feeds import FeatureRange
 from torch.nn.functional import rms_norm
 

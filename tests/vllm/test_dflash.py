@@ -3,7 +3,7 @@
 from contextlib import closing
 
 import pytest
-from paceline.types.messages import HEAD
+from paceline.common.types.messages import HEAD
 
 from tests.contract.harness import CONTEXT, Harness, params, random_prompt
 from tests.vllm.async_suite import CREDIT, send_tree

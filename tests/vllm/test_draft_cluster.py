@@ -5,9 +5,9 @@ import json
 
 import torch
 import transformers
+from paceline.common.types.params import SamplingParams
+from paceline.engine.sampling.sampler import Row, sample
 from paceline.local.cluster import ClusterSpec
-from paceline.sampling.sampler import Row, sample
-from paceline.types.params import SamplingParams
 from paceline_client import AsyncClient, Speculation
 
 from tests.e2e.hosting import PATIENT, hosted_cluster, logs_on_failure

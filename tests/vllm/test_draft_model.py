@@ -7,7 +7,9 @@ from dataclasses import replace
 import pytest
 import torch
 import transformers
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SamplingParams
 from paceline.draft.engines import load_draft_engine
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.model import ModelDrafter
@@ -15,8 +17,6 @@ from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.interface import DraftSequence
 from paceline.engine.kv_cache.pages import KvRequest
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SamplingParams
 from vllm.config import CUDAGraphMode
 
 from bench.vllm_engine.gpu.draft_paths import time_steps

@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 import yaml
-from paceline.config.loading import expand_env, parse
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.loading import expand_env, parse
+from paceline.common.config.verifier import VerifierConfig
 from paceline.vllm_adapter import arguments
 
 from tests.deploy import helm

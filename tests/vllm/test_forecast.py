@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 import torch
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
 from paceline.local import vllm_launch
 from paceline.local.checkpoint import Checkpoint
 from paceline.local.gpu.model_size import model_size

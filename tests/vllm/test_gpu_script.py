@@ -4,7 +4,7 @@ import re
 import subprocess
 import sys
 
-from paceline.advisor.gpu_costs import read_gpu_report
+from paceline.evaluation.advisor.gpu_costs import read_gpu_report
 
 from tests.e2e.hosting import PATIENT
 from tests.vllm.head_kit import save_dspark, save_hybrid_mtp

@@ -7,11 +7,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from paceline.config.verifier import LOOKUP_TOKENS, TargetEngineConfig, VerifierConfig, VllmConfig
+from paceline.common.config.verifier import LOOKUP_TOKENS, TargetEngineConfig, VerifierConfig, VllmConfig
+from paceline.common.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate
+from paceline.common.types.messages import Proposal
 from paceline.engine.loader.resolver import LocalModel
 from paceline.speculation.step_shape import StepPrices, StepProfile
-from paceline.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate
-from paceline.types.messages import Proposal
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.sessions import VerifierLimits
 from paceline.vllm_adapter import arguments, loading

@@ -4,9 +4,9 @@ import json
 from itertools import pairwise
 
 import pytest
+from paceline.common.types.messages import HEAD, PREDICTION
 from paceline.engine.loader.identity import fingerprint
 from paceline.local.cluster import ClusterSpec
-from paceline.types.messages import HEAD, PREDICTION
 from paceline_client import AsyncClient, Speculation, TokenSource
 
 from tests.contract.harness import params, random_prompt

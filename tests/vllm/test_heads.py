@@ -4,8 +4,8 @@ from collections import Counter
 from itertools import pairwise
 
 import pytest
-from paceline.types.messages import HEAD, NGRAM
-from paceline.types.params import Grammar, GrammarKind
+from paceline.common.types.messages import HEAD, NGRAM
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.vllm_adapter.widths import captured_batch_sizes
 
 from bench.vllm_engine.agents.device import as_characters, look_up

@@ -2,8 +2,8 @@
 
 import pytest
 import pytest_asyncio
+from paceline.common.types.messages import HEAD
 from paceline.local.cluster import ClusterSpec
-from paceline.types.messages import HEAD
 from paceline_client import AsyncClient, Speculation
 
 from tests.congruence.image_cases import *  # noqa: F403

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import grpc
 import pytest
+from paceline.cache.prefixes.blocks import HEADER_BYTES, KEY_BYTES
+from paceline.cache.prefixes.record import Record
 from paceline.engine.round_engine import BatchUpdate
-from paceline.prefix_cache.blocks import HEADER_BYTES, KEY_BYTES
-from paceline.prefix_cache.record import Record
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 import transformers
-from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX
+from paceline.common.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX
 from paceline.verifier.tiers.chain import links_of
 
 from tests.redis_servers import redis_server

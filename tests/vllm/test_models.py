@@ -9,12 +9,12 @@ from itertools import count
 import psutil
 import pytest
 import transformers
+from paceline.common.types.messages import SessionOpen
+from paceline.common.types.params import SamplingParams
 from paceline.engine import round_probe
 from paceline.engine.fake.tokenizer import VOCAB_SIZE
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.round_engine import BatchUpdate, Grant, NewRequest
-from paceline.types.messages import SessionOpen
-from paceline.types.params import SamplingParams
 from paceline.vllm_adapter import loading
 
 from tests.vllm.kit import TINY, K, reference_tokens, save_tiny, verifier_config

@@ -7,11 +7,11 @@ from itertools import count
 
 import pytest
 import torch
+from paceline.common.types.params import SamplingParams
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.round_engine import BatchUpdate, Grant, NewRequest
-from paceline.sampling.sampler import NOT_FINITE
-from paceline.types.params import SamplingParams
+from paceline.engine.sampling.sampler import NOT_FINITE
 from paceline.vllm_adapter.non_finite import flag_rows
 from safetensors.torch import load_file, save_file
 

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from paceline.config.loading import parse
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.loading import parse
+from paceline.common.config.verifier import VerifierConfig
 from paceline.vllm_adapter import arguments
 
 from tests.deploy.helm import rendered

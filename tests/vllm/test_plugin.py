@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import httpx
 import pytest
 import transformers
-from paceline.runtime.programs.process import parse_ready
-from paceline.types.params import SamplingParams
+from paceline.common.runtime.programs.process import parse_ready
+from paceline.common.types.params import SamplingParams
 from prometheus_client.parser import text_string_to_metric_families
 
 from bench.lib.ports import free_port

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from paceline.runtime.programs.process import parse_ready
-from paceline.types.errors import Unavailable
+from paceline.common.runtime.programs.process import parse_ready
+from paceline.common.types.errors import Unavailable
 from paceline.verifier.assembly import load
 
 from tests.vllm.cpu_settings import CPU_ARGS

@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 import torch
+from paceline.common.types.params import SamplingParams
 from paceline.engine.round_engine import BatchUpdate, Grant, NewRequest
-from paceline.types.params import SamplingParams
 from safetensors.torch import save_file
 
 from tests.vllm.kit import load_here, save_tiny, verifier_config

@@ -18,10 +18,10 @@ import pytest
 import torch
 import transformers
 import yaml
+from paceline.common.types.params import SamplingParams
 from paceline.engine.backends.cpu import native
 from paceline.engine.loader.cache_folder import cache_root
 from paceline.local import vllm_launch
-from paceline.types.params import SamplingParams
 from paceline_client import AsyncClient, Client, Speculation
 
 from tests.deploy import helm

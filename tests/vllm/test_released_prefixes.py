@@ -9,10 +9,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from paceline.common.types.images import ImageSpan
 from paceline.engine import numerics
 from paceline.engine.loader.resolver import LocalModel
 from paceline.speculation.step_shape import StepPrices, StepProfile
-from paceline.types.images import ImageSpan
 from paceline.v1.verifier_pb2 import ImageChunk
 from paceline.verifier.tiers.engine_cache import BlockRecords
 from paceline.vllm_adapter import loading

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from paceline.common.types.params import SamplingParams
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE
 from paceline.engine.loader.resolver import resolve
 from paceline.engine.round_engine import BatchUpdate, Grant, NewRequest
-from paceline.sampling.sampler import NO_TOKEN, Row, sample
-from paceline.types.params import SamplingParams
+from paceline.engine.sampling.sampler import NO_TOKEN, Row, sample
 from paceline.vllm_adapter import loading
 from paceline.vllm_adapter.logits_processor import AgreementProcessor
 from paceline.vllm_adapter.step_inputs import OPTIONS_KEY, RowMask, SamplerOptions

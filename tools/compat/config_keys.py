@@ -4,12 +4,12 @@ import json
 from pathlib import Path
 from typing import Any
 
-from paceline.config.draft import DraftConfig
-from paceline.config.loading import load
-from paceline.config.router import RouterConfig
-from paceline.config.verifier import VerifierConfig
+from paceline.autoscaler.kubernetes.settings import AutoscalerConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.loading import load
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.verifier import VerifierConfig
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.scaling.autoscaler.settings import AutoscalerConfig
 
 _SERVICES: dict[str, Any] = {
     "verifier": VerifierConfig,

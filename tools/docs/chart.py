@@ -9,15 +9,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from paceline.config.base import StrictConfig
-from paceline.config.common import JAEGER_URL_PATTERN
-from paceline.config.draft import DraftConfig
-from paceline.config.learner import LearnerConfig
-from paceline.config.router import RouterConfig
-from paceline.config.verifier import VerifierConfig
-from paceline.guardrails.rules import FORMAT_VERSION, RuleBook
+from paceline.autoscaler.kubernetes.settings import AutoscalerConfig
+from paceline.common.config.base import StrictConfig
+from paceline.common.config.common import JAEGER_URL_PATTERN
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.learner import LearnerConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.verifier import VerifierConfig
 from paceline.router.routes.schema import RoutesConfig
-from paceline.scaling.autoscaler.settings import AutoscalerConfig
+from paceline.speculation.guardrails.rules import FORMAT_VERSION, RuleBook
 from pydantic import ConfigDict, Field
 from pydantic.alias_generators import to_camel
 

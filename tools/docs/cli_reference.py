@@ -5,12 +5,12 @@ from collections import Counter
 from collections.abc import Container, Iterator
 
 import click
-from paceline.advisor import options as advise
 from paceline.cli.main import paceline
 from paceline.drafters.hidden import __main__ as drafter
-from paceline.learner.offline import options as adapt
+from paceline.evaluation.advisor import options as advise
 from paceline.training import __main__ as train
 from paceline.training.capture import options as capture
+from paceline.training.learner.offline import options as adapt
 
 from tools.docs.markdown import enumeration, page, prose, table
 

@@ -5,14 +5,14 @@ import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from paceline.config.base import StrictConfig
-from paceline.config.draft import DraftConfig
-from paceline.config.learner import LearnerConfig
-from paceline.config.router import RouterConfig
-from paceline.config.verifier import VerifierConfig
+from paceline.autoscaler.kubernetes.settings import AutoscalerConfig
+from paceline.common.config.base import StrictConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.learner import LearnerConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.verifier import VerifierConfig
 from paceline.engine.loader.cache_folder import cache_root
 from paceline.local.cache import CacheSection
-from paceline.scaling.autoscaler.settings import AutoscalerConfig
 
 from tools.docs.markdown import enumeration, page, prose, table
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-from paceline.files import completions
-from paceline.files.completions import CapturedCompletion
+from paceline.common.files import completions
+from paceline.common.files.completions import CapturedCompletion
 from paceline.training.capture.conversations import Conversation
 
 ANSWERS = Path(__file__).with_name("answers")

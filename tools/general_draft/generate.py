@@ -8,9 +8,9 @@ It ends after TOKENS new tokens. To store FILE, compress it with xz into the fol
 import sys
 from pathlib import Path
 
+from paceline.common.files.completions import CompletionLog
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.loader import resolver
-from paceline.files.completions import CompletionLog
 from paceline.training.adaptation.answers import generate_answers, target_spec
 
 from tools.general_draft import corpus

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import served_files
-from paceline.learner.offline.budget import held_out_conversations
 from paceline.training.adaptation.answers import bundled_conversations
 from paceline.training.adaptation.evaluation import predict
 from paceline.training.adaptation.examples import ExampleBuilder
 from paceline.training.adaptation.model import AdaptedModel
 from paceline.training.adaptation.result import Provenance, save_result
 from paceline.training.adaptation.trainer import Schedule, fine_tune
+from paceline.training.learner.offline.budget import held_out_conversations
 
 from tools.general_draft import corpus
 

@@ -2,11 +2,11 @@
 
 from collections.abc import Callable, Sequence
 
+from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.capacity import KvBudget
 from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.plan import KvDemand, plan_cache
-from paceline.types.params import SamplingParams
 
 from bench.cache.conversation.published import CONFIGS, STEP_TOKENS, costs_of
 

@@ -7,17 +7,17 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.engine.kv_cache.sizes import BLOCK_BYTES
-from paceline.prefix_cache.blocks import make_header
-from paceline.prefix_cache.record import PAGE_BYTES, Record, footprint
-from paceline.prefix_cache.segment_file import Frame, direct_io_flag, open_fd
-from paceline.prefix_cache.segment_folder import (
+from paceline.cache.prefixes.blocks import make_header
+from paceline.cache.prefixes.record import PAGE_BYTES, Record, footprint
+from paceline.cache.prefixes.segment_file import Frame, direct_io_flag, open_fd
+from paceline.cache.prefixes.segment_folder import (
     MAX_SEGMENT_BYTES,
     METADATA_FILE,
     SEGMENTS_PER_FOLDER,
     SUFFIX,
     SegmentFolder,
 )
+from paceline.engine.kv_cache.sizes import BLOCK_BYTES
 
 from bench.cache.scale.keys import make_keys
 from bench.lib.progress import track

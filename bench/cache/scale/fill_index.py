@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
-from paceline.prefix_cache.store import RecordLocation
-from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, LOCATION_PREFIX
+from paceline.cache.prefixes.store import RecordLocation
+from paceline.common.redis_client.keyspace import KEY_DIGEST_BYTES, LOCATION_PREFIX
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
 from bench.cache.scale.keys import key_rows, make_keys

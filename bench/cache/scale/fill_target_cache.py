@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from paceline.datasets import CacheSpec, Sample, journal
-from paceline.datasets.folder import prepare_folders
-from paceline.datasets.layout import PARTS, record_crc, shard_name
+from paceline.cache.targets import CacheSpec, Sample, journal
+from paceline.cache.targets.folder import prepare_folders
+from paceline.cache.targets.layout import PARTS, record_crc, shard_name
 
 from bench.lib.progress import track
 

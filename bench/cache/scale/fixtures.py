@@ -4,8 +4,8 @@ from contextlib import AsyncExitStack
 from functools import cached_property
 from pathlib import Path
 
+from paceline.cache.prefixes.plan import CachePlan
 from paceline.engine.kv_cache.sizes import BLOCK_BYTES
-from paceline.prefix_cache.plan import CachePlan
 
 from bench.cache.scale.fill_folder import SEGMENT_RECORDS, FullFolder, fill_folder
 from bench.cache.scale.fill_index import FullIndex, fill_index

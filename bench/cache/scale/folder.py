@@ -5,9 +5,9 @@ from contextlib import closing
 
 import numpy as np
 import psutil
-from paceline.prefix_cache.disk_store import DiskStore
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.segment_folder import SegmentFolder
+from paceline.cache.prefixes.disk_store import DiskStore
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.segment_folder import SegmentFolder
 
 from bench.cache.scale.fill_folder import SEGMENT_RECORDS, FullFolder, fill_folder, make_record
 from bench.cache.scale.fixtures import Fixtures

@@ -3,9 +3,9 @@
 from contextlib import AsyncExitStack
 
 import numpy as np
-from paceline.prefix_cache.plan import INDEX_ENTRY_BYTES
-from paceline.prefix_cache.redis_store import RedisIndex
-from paceline.redis_client.client import RedisClient
+from paceline.cache.prefixes.plan import INDEX_ENTRY_BYTES
+from paceline.cache.prefixes.redis_store import RedisIndex
+from paceline.common.redis_client.client import RedisClient
 
 from bench.cache.scale.fill_index import FIRST_NUMBER, FullIndex, fill_index, location_of
 from bench.cache.scale.fixtures import Fixtures

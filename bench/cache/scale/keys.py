@@ -2,7 +2,7 @@
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
-from paceline.prefix_cache.blocks import KEY_BYTES
+from paceline.cache.prefixes.blocks import KEY_BYTES
 
 _WORDS = KEY_BYTES // 8
 

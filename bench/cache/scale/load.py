@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import psutil
+from paceline.cache.prefixes.tiers import MAX_PROBE_INTERVAL_S
+from paceline.common.runtime.rpc.trust import Trust
+from paceline.common.types.errors import PacelineError
+from paceline.common.types.requests import Request, SamplingRequest
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
-from paceline.prefix_cache.tiers import MAX_PROBE_INTERVAL_S
 from paceline.router.router import Router
-from paceline.runtime.rpc.trust import Trust
-from paceline.types.errors import PacelineError
-from paceline.types.requests import Request, SamplingRequest
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 

@@ -5,7 +5,7 @@ import re
 import shutil
 from pathlib import Path
 
-from paceline.prefix_cache.segment_folder import METADATA_FILE, SUFFIX
+from paceline.cache.prefixes.segment_folder import METADATA_FILE, SUFFIX
 
 from bench.cache.scale.fill_folder import segment_path
 from bench.cache.scale.fixtures import Fixtures

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import psutil
-from paceline.redis_client.local_server import LocalRedisServer
+from paceline.common.redis_client.local_server import LocalRedisServer
 from redis.asyncio import Redis
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS
 

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Awaitable
 
 import numpy as np
-from paceline.prefix_cache.redis_store import RedisIndex
-from paceline.redis_client.client import RedisClient
+from paceline.cache.prefixes.redis_store import RedisIndex
+from paceline.common.redis_client.client import RedisClient
 
 from bench.cache.scale.fill_index import FullIndex, location_of
 from bench.cache.scale.fixtures import Fixtures

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import numpy as np
 import psutil
-from paceline.datasets import seal
-from paceline.datasets.reader import MAX_MAPPED_SHARDS
-from paceline.datasets.writer import SHARD_BYTES
+from paceline.cache.targets import seal
+from paceline.cache.targets.reader import MAX_MAPPED_SHARDS
+from paceline.cache.targets.writer import SHARD_BYTES
 from paceline.training.samples import SampleSet
 
 from bench.cache.scale.fill_target_cache import fill_target_cache, make_sample

@@ -5,6 +5,7 @@ from functools import partial
 from itertools import pairwise
 
 import torch
+from paceline.common.types.params import SamplingParams
 from paceline.engine.backends.cpu.attention import NativeAttention, bind_kv, layer_arguments
 from paceline.engine.backends.cpu.fused import workspace_width
 from paceline.engine.backends.cpu.native import DecoderArguments, Kernels, LinearArguments, NormArguments
@@ -17,8 +18,7 @@ from paceline.engine.kv_cache.shapes import LayerShape
 from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.probe import Scratch
-from paceline.sampling.sampler import Row
-from paceline.types.params import SamplingParams
+from paceline.engine.sampling.sampler import Row
 
 from bench.engine.cores.work import Phase, record
 

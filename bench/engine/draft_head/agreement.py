@@ -3,14 +3,14 @@
 from pathlib import Path
 
 import torch
+from paceline.common.types.params import SamplingParams
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.sampler import NativeSampler
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
 from paceline.engine.loader.checkpoint.weights import Weights
-from paceline.sampling.sampler import Row, sample
-from paceline.types.params import SamplingParams
+from paceline.engine.sampling.sampler import Row, sample
 from torch import Tensor
 
 CASES = {

@@ -4,6 +4,8 @@ from itertools import count
 from pathlib import Path
 
 import torch
+from paceline.common.types.messages import SessionOpen
+from paceline.common.types.params import SamplingParams
 from paceline.drafters.hidden.mtp.config import MTP
 from paceline.drafters.hidden.mtp_loading import load_head
 from paceline.drafters.interface import DraftRequest, DraftSession, Features
@@ -11,8 +13,6 @@ from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.loader import resolver
 from paceline.engine.prepare import TorchOptions
-from paceline.types.messages import SessionOpen
-from paceline.types.params import SamplingParams
 
 from bench.lib import stats
 

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 import torch
+from paceline.common.types.params import SamplingParams
 from paceline.engine.assembly import LoadedEngine
 from paceline.engine.interface import HiddenStatesSpec, Slice, StepPlan
-from paceline.types.params import SamplingParams
 from tokenizers import Tokenizer
 from torch import Tensor
 

@@ -12,12 +12,12 @@ from pathlib import Path
 from unittest import mock
 
 import torch
+from paceline.common.runtime.programs import command
 from paceline.draft.__main__ import main
 from paceline.drafters.hidden import mtp_loading
 from paceline.drafters.hidden.backend import BlockRequest, DraftSteps
 from paceline.drafters.hidden.mtp.backend import MtpBackend
 from paceline.drafters.hidden.mtp.network import MtpNetwork
-from paceline.runtime.programs import command
 from torch import Tensor
 
 ACCEPTANCE = 0.8  # of each token, if those before it are accepted

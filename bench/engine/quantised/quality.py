@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from pydoc_data.topics import topics
 
 import torch
-from paceline.config.common import WEIGHTS
+from paceline.common.config.common import WEIGHTS
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.loader import resolver
 from paceline.engine.torch_engine import TorchEngine

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch  # noqa: F401  # loads the OpenMP runtime
+from paceline.common.types.errors import Unavailable
 from paceline.engine.loader import cache_folder, subprocesses
-from paceline.types.errors import Unavailable
 
 _SOURCE = Path(__file__).with_name("probe.cpp")
 _COMPILE_FLAGS = ("-std=c++17", "-O2", "-fopenmp", "-fPIC")

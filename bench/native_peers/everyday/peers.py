@@ -4,8 +4,8 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from paceline.common.runtime.machine.resources import available_cpus
 from paceline.engine.loader import resolver
-from paceline.runtime.machine.resources import available_cpus
 
 from bench.everyday.options import BF16, Q4_K_M, gguf_file
 from bench.lib import machine

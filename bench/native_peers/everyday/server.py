@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 
-from paceline.runtime.reloader import file_signature
+from paceline.common.runtime.reloader import file_signature
 
 from bench.everyday.client import Endpoint, connect
 from bench.lib.ports import LOOPBACK, free_port

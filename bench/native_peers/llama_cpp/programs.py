@@ -10,10 +10,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from paceline.common.runtime.machine.resources import available_cpus
+from paceline.common.types.errors import Unavailable
 from paceline.engine.hardware import processor
 from paceline.engine.loader import cache_folder, subprocesses
-from paceline.runtime.machine.resources import available_cpus
-from paceline.types.errors import Unavailable
 
 from bench.lib import machine
 from bench.lib.progress import log_elapsed

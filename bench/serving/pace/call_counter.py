@@ -7,9 +7,9 @@ from pathlib import Path
 from types import FrameType
 
 import paceline.router
-from paceline.advisor.step_times import Overheads
+from paceline.common.types.params import SpeculationMode, SpeculationParams
+from paceline.evaluation.advisor.step_times import Overheads
 from paceline.speculation.processors import AheadMode
-from paceline.types.params import SpeculationMode, SpeculationParams
 
 from bench.speculation.replay.recording import Recording
 from bench.speculation.replay.virtual import VirtualLoad

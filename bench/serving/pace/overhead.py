@@ -9,10 +9,10 @@ from functools import partial, reduce
 from operator import add
 
 import httpx
+from paceline.common.runtime.threads.compute import ComputeThread
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
-from paceline.runtime.threads.compute import ComputeThread
 from paceline_client import AsyncClient, Generation, Speculation
 
 from bench.lib import stats

@@ -3,13 +3,13 @@
 from statistics import fmean
 from typing import NamedTuple
 
-from paceline.advisor.recording import Exchange, Prediction, Recording
-from paceline.advisor.step_times import SHARED_CORES, SPARE_CORES, StepTimes
+from paceline.common.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS
+from paceline.evaluation.advisor.recording import Exchange, Prediction, Recording
+from paceline.evaluation.advisor.step_times import SHARED_CORES, SPARE_CORES, StepTimes
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 
 from bench.round_simulator.cluster import VirtualCluster
 from bench.round_simulator.events import StepClock

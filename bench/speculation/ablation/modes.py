@@ -7,14 +7,14 @@ from enum import StrEnum
 from functools import partial
 from statistics import geometric_mean
 
-from paceline.advisor.recording import Recording
+from paceline.common.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.workers import ComputeResources
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS, ModelDrafter
+from paceline.evaluation.advisor.recording import Recording
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.controller import Mode
-from paceline.types.params import SpeculationMode, SpeculationParams
-from paceline.types.workers import ComputeResources
 
 from bench.lib import stats
 from bench.round_simulator.cluster import VirtualCluster

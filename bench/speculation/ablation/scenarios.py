@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
-from paceline.advisor.step_times import SHARED_CORES, Overheads, StepTimes, gpu_step_times
+from paceline.evaluation.advisor.step_times import SHARED_CORES, Overheads, StepTimes, gpu_step_times
 from paceline.local.gpu.cards import CARDS
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS
 from paceline.local.gpu.step_time import GpuModel

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import Literal
 
-from paceline.advisor.recording import Exchange, Prediction, Recording
-from paceline.types.params import SamplingParams
+from paceline.common.types.params import SamplingParams
+from paceline.evaluation.advisor.recording import Exchange, Prediction, Recording
 
 from bench.speculation.replay import recording as ranks
 

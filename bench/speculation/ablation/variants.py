@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from paceline.common.types.messages import Proposal
 from paceline.drafters.ahead.chain_drafting import ChainDrafting
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.speculation.controller import Mode
 from paceline.speculation.pricing import FREE
-from paceline.types.messages import Proposal
 
 FIXED_K = 4
 

@@ -8,9 +8,9 @@ from dataclasses import asdict, dataclass, field, replace
 from itertools import zip_longest
 from typing import NamedTuple
 
+from paceline.common.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.requests import Committed, Request
 from paceline.router.router import Router
-from paceline.types.params import SpeculationMode, SpeculationParams
-from paceline.types.requests import Committed, Request
 
 from bench.lib import stats
 from bench.lib.stats import alternating

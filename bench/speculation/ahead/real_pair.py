@@ -8,18 +8,18 @@ from dataclasses import replace
 from pathlib import Path
 
 import httpx
-from paceline.config.draft import DraftConfig
-from paceline.config.router import RouterConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.machine.resources import available_cpus
+from paceline.common.types.requests import Committed, Request, SamplingRequest, Started
 from paceline.drafters.ahead.forest import MAX_DEPTH, MAX_PRIVATE_TOKENS, MAX_SPARE_LAG
 from paceline.drafters.kv_cache import RESERVE_TOKENS
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
 from paceline.router.router import Router
-from paceline.runtime.machine.resources import available_cpus
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import parse_samples
-from paceline.types.requests import Committed, Request, SamplingRequest, Started
 
 from bench.lib import stats
 from bench.lib.harness import connected

@@ -4,10 +4,10 @@ import asyncio
 from argparse import Namespace
 from contextlib import AsyncExitStack
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.requests import Request, SamplingRequest
 from paceline.router.router import Router
 from paceline.speculation.processors import AheadMode
-from paceline.types.requests import Request, SamplingRequest
 
 from bench.speculation.ahead.comparison import (
     AHEAD,

@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-from paceline.datasets import TargetCache
-from paceline.files import completions
-from paceline.learner.data import GENERAL
-from paceline.learner_store.folder import LearningFolder
-from paceline.learner_store.traffic import list_traffic
+from paceline.cache.targets import TargetCache
+from paceline.common.files import completions
+from paceline.drafters.versions.folder import LearningFolder
+from paceline.drafters.versions.traffic import list_traffic
+from paceline.training.learner.data import GENERAL
 from paceline_client import AsyncClient, Generation, Speculation
 
 from bench.lib import stats

@@ -12,10 +12,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from paceline.drafters.hidden import checkpoint
-from paceline.learner.run import CycleResult, Run
-from paceline.learner_store.folder import LearningFolder, checksum
-from paceline.learner_store.state import Version
+from paceline.drafters.versions.folder import LearningFolder, checksum
+from paceline.drafters.versions.state import Version
 from paceline.local.spec import SHIPPED
+from paceline.training.learner.run import CycleResult, Run
 
 from bench.lib import stats
 from bench.lib.arguments import mixed

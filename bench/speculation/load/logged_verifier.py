@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from paceline.runtime.threads.compute import limit_openmp_spinning
+from paceline.common.runtime.threads.compute import limit_openmp_spinning
 
 
 def main() -> None:

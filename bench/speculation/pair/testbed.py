@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import Any
 
 import httpx
-from paceline.config.draft import DraftConfig
-from paceline.config.loading import load, read_config
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.loading import load, read_config
 from paceline.local.cache import OWN
 from paceline.local.cluster import ClusterSpec, LocalCluster
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
 from paceline.engine.loader.footprint import Footprint
 from paceline.local.gpu.cards import CARDS, Card
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from paceline.config.verifier import VllmConfig
+from paceline.common.config.verifier import VllmConfig
 from paceline.local.draft_ranking import tokens_per_round
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS, SpeedupEstimator, head_drafting
 from paceline.local.gpu.step_time import GpuModel

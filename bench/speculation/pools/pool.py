@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass
 
-from paceline.advisor.step_times import Overheads, gpu_step_times
+from paceline.common.types.params import SpeculationParams
 from paceline.engine.interface import RUNNERS_UP
+from paceline.evaluation.advisor.step_times import Overheads, gpu_step_times
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS, pool_drafting
 from paceline.local.gpu.step_time import GpuModel
-from paceline.types.params import SpeculationParams
 
 from bench.round_simulator.services import MEASURED_SERVICES, ServiceTimes
 from bench.speculation.pools.fleets import H100, MAX_STREAMS, Pair, Point, Rental, streams_that_fit

@@ -2,9 +2,9 @@
 
 from string import ascii_lowercase
 
-from paceline.advisor import recording as tokens
-from paceline.advisor.step_times import StepTimes
-from paceline.types.params import SamplingParams
+from paceline.common.types.params import SamplingParams
+from paceline.evaluation.advisor import recording as tokens
+from paceline.evaluation.advisor.step_times import StepTimes
 
 from bench.round_simulator.events import StepClock
 from bench.round_simulator.replay import ReplayDraftModel, ReplayTarget

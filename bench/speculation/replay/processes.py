@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import uvloop
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.runtime.worker.service import WorkerService
 from paceline.draft import service as draft_service
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.runtime.rpc.server import WorkerServer
-from paceline.runtime.worker.service import WorkerService
 from paceline.verifier import service as verifier_service
 
 from bench.lib.small_cluster import serving

@@ -10,17 +10,17 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from paceline.advisor.measurement.generation import generate
-from paceline.advisor.measurement.scoring import open_session, score_draft_model, score_translated_model
-from paceline.advisor.recording import Exchange, Prediction
+from paceline.common.types.params import SamplingParams
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import RUNNERS_UP, Engine
 from paceline.engine.loader import cache_folder
+from paceline.evaluation.advisor.measurement.generation import generate
+from paceline.evaluation.advisor.measurement.scoring import open_session, score_draft_model, score_translated_model
+from paceline.evaluation.advisor.recording import Exchange, Prediction
 from paceline.text.codec import TextCodec, vocabularies_differ
-from paceline.types.params import SamplingParams
 
 from bench.speculation.pair.pairs import log_progress
 from bench.speculation.pair.workload import Prompt

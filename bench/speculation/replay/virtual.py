@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 from itertools import count
 
-from paceline.advisor.step_times import Overheads, StepTimes
+from paceline.common.types.params import SamplingParams, SpeculationParams
+from paceline.common.types.requests import Committed, Completed, Event
+from paceline.evaluation.advisor.step_times import Overheads, StepTimes
 from paceline.router.rounds.counters import RoundCounters
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.processors import AheadMode
-from paceline.types.params import SamplingParams, SpeculationParams
-from paceline.types.requests import Committed, Completed, Event
 
 from bench.round_simulator.cluster import VirtualCluster
 from bench.round_simulator.events import StepClock

@@ -23,13 +23,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import torch
-from paceline.advisor.gpu_costs import GpuReport
+from paceline.common.types.messages import HEAD
+from paceline.common.types.workers import AUTO
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.evaluation.advisor.gpu_costs import GpuReport
 from paceline.local.cluster import LocalCluster
 from paceline.text.codec import TextCodec
-from paceline.types.messages import HEAD
-from paceline.types.workers import AUTO
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib.arguments import SampleSize, base_parser

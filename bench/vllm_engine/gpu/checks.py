@@ -6,9 +6,9 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 
+from paceline.common.types.params import MAX_DRAFT_TOKENS, MAX_LOGPROBS, SamplingParams
 from paceline.local.cluster import LocalCluster
 from paceline.telemetry.metrics import KV_TOKENS, PREEMPTIONS
-from paceline.types.params import MAX_DRAFT_TOKENS, MAX_LOGPROBS, SamplingParams
 from paceline_client import AsyncClient, Generation, Speculation
 from prometheus_client.parser import text_string_to_metric_families
 

@@ -8,14 +8,14 @@ from multiprocessing import get_context
 from typing import NamedTuple
 
 import numpy as np
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.errors import PacelineError
+from paceline.common.types.params import SamplingParams
 from paceline.draft.engines import load_draft_engine
 from paceline.engine.chains import ChainBatch, ChainStepper
 from paceline.engine.interface import RUNNERS_UP, DraftEngine, DraftLoop, DraftSequence, PagedEngine
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.types.errors import PacelineError
-from paceline.types.params import SamplingParams
 
 from bench.lib import stats
 from bench.vllm_engine.gpu.setups import NUM_DRAFT_TOKENS

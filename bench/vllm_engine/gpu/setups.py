@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch
+from paceline.common.types.messages import HEAD
 from paceline.drafters.hidden import convert
 from paceline.drafters.selection import checkpoint_kind
 from paceline.engine.loader import resolver
 from paceline.local.spec import NO_MODEL, SHIPPED, ClusterSpec
-from paceline.types.messages import HEAD
 from paceline.vllm_adapter.head import METHODS
 
 from bench.lib.arguments import NO_GENERATION_CONFIG

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
+from paceline.common.redis_client.local_server import LocalRedisServer
 from paceline.local.cluster import ClusterSpec, LocalCluster
-from paceline.redis_client.local_server import LocalRedisServer
 from redis.asyncio import Redis
 
 from bench.vllm_engine import pace, servers

@@ -18,7 +18,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from statistics import median
 
-from paceline.redis_client.local_server import LocalRedisServer
+from paceline.common.redis_client.local_server import LocalRedisServer
 
 from bench.lib import stats
 from bench.lib.ports import free_port

@@ -1,1 +1,1 @@
-"""Entry point of the autoscaler, which lives in ``paceline.scaling.autoscaler``."""
+"""Capacity planning, the service that applies it on Kubernetes, and a cluster simulator."""

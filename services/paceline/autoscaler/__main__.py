@@ -1,7 +1,7 @@
 """``python -m paceline.autoscaler``: the entry point that the Helm chart runs."""
 
-from paceline.runtime.programs import command
-from paceline.scaling.autoscaler.main import main
+from paceline.autoscaler.kubernetes.main import main
+from paceline.common.runtime.programs import command
 
 if __name__ == "__main__":
     command.exit_now(main())

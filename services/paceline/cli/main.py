@@ -10,13 +10,13 @@ try:
 except ModuleNotFoundError:
     raise SystemExit("Error: the CLI is not installed; in the Paceline checkout, run pip install '.[cli]'") from None
 
-from paceline.config.variables import misspelt_variables
-from paceline.runtime.machine.heap import GC_THRESHOLD
-from paceline.runtime.programs.key_log import ignore_unwritable_key_log
-from paceline.runtime.programs.locales import restart_in_utf8_if_ascii, substitute_unencodable_output
-from paceline.runtime.programs.process import exit_on_sigterm_as_pid_1
-from paceline.runtime.programs.suggestions import suggesting_synonyms
-from paceline.terminal.internal_errors import report_internal_errors
+from paceline.common.config.variables import misspelt_variables
+from paceline.common.runtime.machine.heap import GC_THRESHOLD
+from paceline.common.runtime.programs.key_log import ignore_unwritable_key_log
+from paceline.common.runtime.programs.locales import restart_in_utf8_if_ascii, substitute_unencodable_output
+from paceline.common.runtime.programs.process import exit_on_sigterm_as_pid_1
+from paceline.common.runtime.programs.suggestions import suggesting_synonyms
+from paceline.common.terminal.internal_errors import report_internal_errors
 
 _COMMANDS_BY_HEADING = {
     "Serve and use a model": {

@@ -12,10 +12,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing
 from http import HTTPStatus
 
+from paceline.common.runtime.machine.ports import authority
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.types.workers import Member, Side
 from paceline.discovery.kube import Kube, KubeError, Object, connected
-from paceline.runtime.machine.ports import authority
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.types.workers import Member, Side
 
 log = logging.getLogger(__name__)
 

@@ -18,13 +18,13 @@ from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
-from paceline.config.common import RedisRegistry, WorkerConfig
-from paceline.redis_client.client import RedisClient
-from paceline.runtime.machine.ports import authority, is_everywhere
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.rpc.trust import Trust
-from paceline.runtime.worker.service import WorkerService
-from paceline.types.workers import MAX_MEMBERS, CacheTier, Member, Side
+from paceline.common.config.common import RedisRegistry, WorkerConfig
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.runtime.machine.ports import authority, is_everywhere
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.rpc.trust import Trust
+from paceline.common.runtime.worker.service import WorkerService
+from paceline.common.types.workers import MAX_MEMBERS, CacheTier, Member, Side
 
 log = logging.getLogger(__name__)
 

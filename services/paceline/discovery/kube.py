@@ -15,7 +15,7 @@ import aiohttp
 from aiohttp.http import HttpProcessingError
 from kubernetes.aio import client, config
 
-from paceline.types.errors import Unavailable
+from paceline.common.types.errors import Unavailable
 
 TIMEOUT_S = 10.0
 WATCH_TIMEOUT_S = 60  # watches are restarted, because a silently dead connection would block forever

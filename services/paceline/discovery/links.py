@@ -17,21 +17,16 @@ import grpc
 from cachetools import FIFOCache
 from paceline_client.transport import describe_grpc_error
 
-from paceline.discovery.in_transit import TasksInTransit
-from paceline.discovery.open_batches import OpenBatcher
-from paceline.discovery.read_lag import ReadLag
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.rpc.calls import readable
-from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
-from paceline.runtime.rpc.status import RETRY_AFTER_KEY, error_from
-from paceline.runtime.rpc.trust import Connect
-from paceline.text.codec import TextCodec, codec_fingerprint
-from paceline.text.reasoning_grammar import end_openers
-from paceline.types import wire
-from paceline.types.draft_tree import Commits, Trees, count_sessions
-from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable, reason_of
-from paceline.types.images import ImageTokens, Pixels
-from paceline.types.messages import (
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.rpc.calls import readable
+from paceline.common.runtime.rpc.server import MAX_MESSAGE_BYTES
+from paceline.common.runtime.rpc.status import RETRY_AFTER_KEY, error_from
+from paceline.common.runtime.rpc.trust import Connect
+from paceline.common.types import wire
+from paceline.common.types.draft_tree import Commits, Trees, count_sessions
+from paceline.common.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable, reason_of
+from paceline.common.types.images import ImageTokens, Pixels
+from paceline.common.types.messages import (
     EMPTY_PROPOSAL,
     DraftResult,
     DraftTask,
@@ -43,7 +38,7 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.workers import (
+from paceline.common.types.workers import (
     CacheTier,
     CacheUsage,
     DrafterInfo,
@@ -53,6 +48,11 @@ from paceline.types.workers import (
     Side,
     VerifierInfo,
 )
+from paceline.discovery.in_transit import TasksInTransit
+from paceline.discovery.open_batches import OpenBatcher
+from paceline.discovery.read_lag import ReadLag
+from paceline.text.codec import TextCodec, codec_fingerprint
+from paceline.text.reasoning_grammar import end_openers
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import draft_pb2_grpc as draft_grpc

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
+from paceline.common.types.errors import DeadlineExceeded, PacelineError, Unavailable
 from paceline.v1 import common_pb2 as common
 
 # These bound the time for which one call occupies the worker's event loop.

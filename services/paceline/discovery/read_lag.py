@@ -6,7 +6,7 @@ so unless the verifier coalesces steps into fewer messages, the backlog grows an
 
 import math
 
-from paceline.types.moving_average import Ema
+from paceline.common.types.moving_average import Ema
 
 MIN_INTERVAL_S = 0.008  # below this, gathering would rarely join two steps
 MAX_INTERVAL_S = 0.128

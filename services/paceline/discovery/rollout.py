@@ -11,9 +11,9 @@ from collections.abc import Iterable, Sequence
 
 import click
 
+from paceline.common.runtime.programs import command, process
+from paceline.common.runtime.programs.arguments import Command
 from paceline.discovery.kube import Kube, KubeError, Object, connected
-from paceline.runtime.programs import command, process
-from paceline.runtime.programs.arguments import Command
 
 POLL_S = 1.0
 _SUFFIX_CHARS = 5  # that Kubernetes appends to a generated name

@@ -8,10 +8,10 @@ import importlib
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.rpc.trust import Trust
+from paceline.common.types.workers import Member, Side
 from paceline.discovery import heartbeats
-from paceline.runtime.rpc.trust import Trust
-from paceline.types.workers import Member, Side
 
 
 async def members(

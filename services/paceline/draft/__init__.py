@@ -2,7 +2,7 @@
 
 import os
 
-from paceline.runtime.threads.compute import limit_openmp_spinning
+from paceline.common.runtime.threads.compute import limit_openmp_spinning
 
 limit_openmp_spinning()  # must run before this package's modules import torch
 # Otherwise torch sends the hidden-state drafters' outer products on CUDA to Triton, which needs a C compiler.

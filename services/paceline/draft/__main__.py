@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from paceline.config.draft import DraftConfig
-from paceline.runtime.programs import command
-from paceline.runtime.worker.lifecycle import run
+from paceline.common.config.draft import DraftConfig
+from paceline.common.runtime.programs import command
+from paceline.common.runtime.worker.lifecycle import run
 
 DESCRIPTION = "A draft worker: proposes tokens for many sessions at once."
 

@@ -10,7 +10,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.runtime.programs.process import WARNING
+from paceline.common.runtime.rpc.server import MAX_MESSAGE_BYTES
+from paceline.common.runtime.worker.service import Runner
+from paceline.common.types import wire
+from paceline.common.types.errors import Described, InvalidRequest
+from paceline.common.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
+from paceline.common.types.workers import FALLBACK, CacheTier, ComputeResources, unversioned, versioned
 from paceline.draft.lanes import serves_standing_requests
 from paceline.drafters.choice import NAME as AUTO
 from paceline.drafters.choice import create_auto_drafter
@@ -29,15 +37,7 @@ from paceline.drafters.selection import (
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.runtime.programs.command import Progress
-from paceline.runtime.programs.process import WARNING
-from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
-from paceline.runtime.worker.service import Runner
 from paceline.text import codec as text
-from paceline.types import wire
-from paceline.types.errors import Described, InvalidRequest
-from paceline.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
-from paceline.types.workers import FALLBACK, CacheTier, ComputeResources, unversioned, versioned
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from paceline.runtime.threads.compute import ComputeThread
+from paceline.common.runtime.threads.compute import ComputeThread
 
 LOAD_LIMIT_S = 1800.0
 

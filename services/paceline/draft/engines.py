@@ -8,19 +8,19 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import Protocol, runtime_checkable
 
-from paceline.config.draft import DraftConfig, DraftEngineConfig
+from paceline.common.config.draft import DraftConfig, DraftEngineConfig
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.runtime.programs.process import WARNING
+from paceline.common.runtime.programs.scratch import Scratch
+from paceline.common.types.capabilities import VLLM
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.draft.room import MAX_LOADED, cache_fraction
 from paceline.drafters.selection import draft_weights
+from paceline.drafters.versions.draft_model import tunable_draft_model
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import PagedEngine
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import served_files
-from paceline.learner_store.draft_model import tunable_draft_model
-from paceline.runtime.programs.command import Progress
-from paceline.runtime.programs.process import WARNING
-from paceline.runtime.programs.scratch import Scratch
-from paceline.types.capabilities import VLLM
-from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.vllm_adapter import environment, release
 
 

@@ -7,12 +7,12 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING
 
+from paceline.common.runtime.threads.shares import FairExecutor
 from paceline.drafters.interface import CompiledGrammar, DraftSession
-from paceline.runtime.threads.shares import FairExecutor
 
 if TYPE_CHECKING:  # lookup-only workers do not load torch
     from paceline.engine.grammar import Grammars
-    from paceline.sampling.logits_processors import GrammarState
+    from paceline.engine.sampling.logits_processors import GrammarState
 
 
 class DraftGrammars:

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from paceline.common.types.features import FeatureChunk, FeatureWant
 from paceline.draft.sessions import US_PER_S, LeasedSession, PendingTask
 from paceline.drafters.interface import FEATURE_BYTES, FeatureDrafter, Features
-from paceline.types.features import FeatureChunk, FeatureWant
 
 WINDOW_BYTES = 8 * 1024 * 1024  # flow-control window per stream: bytes received but not yet consumed
 MIN_CREDIT_BYTES = WINDOW_BYTES // 32

@@ -5,6 +5,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeGuard
 
+from paceline.common.runtime.threads.failure_isolation import isolate_failures, panics_as_errors
+from paceline.common.types.draft_tree import Trees
+from paceline.common.types.messages import DraftResult, DraftTask, PrefixDigest, Proposal
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.workers import unversioned
 from paceline.draft.intake import QueuedFeatures, feature_deadline
 from paceline.draft.sessions import PendingTask
 from paceline.drafters.ahead.proposal_paths import ProposalPaths
@@ -23,12 +28,7 @@ from paceline.drafters.interface import (
     PrefillingDrafter,
     PrefillReport,
 )
-from paceline.runtime.threads.failure_isolation import isolate_failures, panics_as_errors
 from paceline.speculation.tree_timing import TreeSchedule
-from paceline.types.draft_tree import Trees
-from paceline.types.messages import DraftResult, DraftTask, PrefixDigest, Proposal
-from paceline.types.params import SamplingParams
-from paceline.types.workers import unversioned
 
 RoutedResult = tuple[str, DraftResult | Trees]  # (router id, result)
 MIN_FEATURE_BATCH_ROWS = 64  # fewer feature rows wait for the next draft task

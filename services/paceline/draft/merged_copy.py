@@ -13,12 +13,12 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
-from paceline.config.draft import DraftEngineConfig
+from paceline.common.config.draft import DraftEngineConfig
+from paceline.common.runtime.programs.interpreter import module_command
+from paceline.common.types.errors import Unavailable
 from paceline.draft.engine_thread import LOAD_LIMIT_S
 from paceline.engine.loader import resolver
 from paceline.engine.loader.storage import reference_files
-from paceline.runtime.programs.interpreter import module_command
-from paceline.types.errors import Unavailable
 
 MODEL = "model"
 FINGERPRINT = "fingerprint"  # a file, written before anything is cached under that of the copy

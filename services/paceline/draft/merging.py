@@ -8,15 +8,15 @@ from pathlib import Path
 
 import torch
 
-from paceline.config.draft import DraftEngineConfig
+from paceline.common.config.draft import DraftEngineConfig
+from paceline.common.files.atomic import write_atomically
+from paceline.common.runtime.programs.process import follow_parent
 from paceline.draft.merged_copy import FINGERPRINT, MODEL
 from paceline.engine.checks import reference
 from paceline.engine.loader import resolver, subprocesses
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.merge import merge_adapter
 from paceline.engine.models import llama
-from paceline.files.atomic import write_atomically
-from paceline.runtime.programs.process import follow_parent
 
 
 def prepare(base: Path, adapter: Path, folder: Path, engine: DraftEngineConfig) -> None:

@@ -4,12 +4,12 @@ from collections.abc import Callable
 from functools import cache
 from importlib import metadata
 
+from paceline.common.redis_client.availability import unavailable_by_use
+from paceline.common.types.facts import DraftRun
 from paceline.draft.worker import DraftWorker
-from paceline.redis_client.availability import unavailable_by_use
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import render
 from paceline.telemetry.registry import MetricRegistry
-from paceline.types.facts import DraftRun
 
 
 class DraftMetrics:

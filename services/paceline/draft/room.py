@@ -3,11 +3,11 @@
 import gc
 from dataclasses import dataclass
 
+from paceline.common.runtime.machine.heap import release_free_memory
+from paceline.common.types.errors import Unavailable
 from paceline.engine.kv_cache.capacity import default_fraction, format_bytes
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.runtime.machine.heap import release_free_memory
-from paceline.types.errors import Unavailable
 
 MAX_LOADED = 2  # the serving version and a canary
 _MIN_TOKENS = 2048  # one session with a full window

@@ -12,24 +12,24 @@ from typing import Any
 
 import grpc
 
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.rpc.calls import Context
+from paceline.common.runtime.threads.compute import ComputeThread
+from paceline.common.runtime.worker.service import Runner, WorkerService
+from paceline.common.runtime.worker.streams import RouterStream, Streams, reading
+from paceline.common.runtime.worker.watchdog import STALL_TIMEOUT_S, Watchdog
+from paceline.common.types import wire
+from paceline.common.types.draft_tree import Trees
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.facts import DraftPart, DraftRun
+from paceline.common.types.messages import EMPTY_PROPOSAL, DraftResult, DraftTask
+from paceline.common.types.wire import from_chunk, to_want
+from paceline.common.types.workers import CacheTier, unversioned
 from paceline.draft.intake import WINDOW_BYTES, FeatureIntake, FeatureReply
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, RoutedResult
 from paceline.draft.sessions import PendingTask
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.interface import AheadResult, Drafter
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.rpc.calls import Context
-from paceline.runtime.threads.compute import ComputeThread
-from paceline.runtime.worker.service import Runner, WorkerService
-from paceline.runtime.worker.streams import RouterStream, Streams, reading
-from paceline.runtime.worker.watchdog import STALL_TIMEOUT_S, Watchdog
-from paceline.types import wire
-from paceline.types.draft_tree import Trees
-from paceline.types.errors import InvalidRequest
-from paceline.types.facts import DraftPart, DraftRun
-from paceline.types.messages import EMPTY_PROPOSAL, DraftResult, DraftTask
-from paceline.types.wire import from_chunk, to_want
-from paceline.types.workers import CacheTier, unversioned
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 from paceline.v1.draft_pb2_grpc import DraftServiceServicer, add_DraftServiceServicer_to_server
@@ -404,7 +404,7 @@ class DraftService(WorkerService, DraftServiceServicer):
 
     async def _feed(self, chunks: AsyncIterator[pb.FeatureChunk], stream: FeatureStream) -> None:
         async for message in chunks:
-            if message is None:  # see ``runtime.rpc.calls``
+            if message is None:  # see ``common.runtime.rpc.calls``
                 continue
             try:
                 stream.charge(len(message.data))

@@ -4,7 +4,15 @@ import uuid
 from contextlib import closing
 from functools import partial
 
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.runtime.machine.heap import loading
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.runtime.programs.memory_guard import exit_before_oom
+from paceline.common.runtime.programs.process import WARNING
+from paceline.common.runtime.programs.reminders import Reminders
+from paceline.common.runtime.worker.lifecycle import create_worker_server, load_worker_trust, serve_until_stopped
+from paceline.common.types.workers import Side
 from paceline.discovery.heartbeats import announce
 from paceline.draft.assembly import assemble, background_tasks_of, compilers_of, describe, redis_state_of
 from paceline.draft.engine_thread import EngineThread
@@ -13,17 +21,9 @@ from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.selection import default_drafter
-from paceline.runtime.machine.heap import loading
-from paceline.runtime.machine.ports import Reservation
-from paceline.runtime.programs.command import Progress
-from paceline.runtime.programs.memory_guard import exit_before_oom
-from paceline.runtime.programs.process import WARNING
-from paceline.runtime.programs.reminders import Reminders
-from paceline.runtime.worker.lifecycle import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry.provider import combine_observers, setup
 from paceline.telemetry.worker_spans import DraftSpans
 from paceline.text.reuse import reusing_tokenizers
-from paceline.types.workers import Side
 
 
 async def serve(config: DraftConfig, reservation: Reservation, progress: Progress) -> int:

@@ -4,9 +4,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from paceline.drafters.interface import DraftRequest, DraftSession
-from paceline.speculation.pricing import Prices
-from paceline.types.messages import (
+from paceline.common.types.messages import (
     DraftResult,
     DraftTask,
     Fence,
@@ -16,6 +14,8 @@ from paceline.types.messages import (
     SessionOpen,
     Timing,
 )
+from paceline.drafters.interface import DraftRequest, DraftSession
+from paceline.speculation.pricing import Prices
 
 US_PER_S = 1e6
 

@@ -16,12 +16,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paceline.prefix_cache.blocks import CorruptRecordError, make_header, unseal
-from paceline.prefix_cache.continuations import Continuation, ContinuationScope
-from paceline.redis_client.client import RedisClient
-from paceline.redis_client.keyspace import CONTINUATION_PREFIX, Keyspace
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.types.workers import CacheTier
+from paceline.cache.prefixes.blocks import CorruptRecordError, make_header, unseal
+from paceline.cache.prefixes.continuations import Continuation, ContinuationScope
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.redis_client.keyspace import CONTINUATION_PREFIX, Keyspace
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.types.workers import CacheTier
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class RedisHistory:
     """Implements ``drafters.lookups.history.RemoteHistory``. Jobs execute on the event loop that awaits ``run``.
 
     Args:
-        url: the Redis server; see ``redis_client.address``.
+        url: the Redis server; see ``common.redis_client.address``.
         budget_s: timeout of one Redis operation.
         ttl_s: lifetime of a stored completion.
     """

@@ -7,16 +7,16 @@ from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.workers import TRAINABLE_DRAFTERS
 from paceline.draft.assembly import OfferedDrafter, build_hidden
 from paceline.draft.merged_copy import merged_copy
 from paceline.draft.room import VersionSize
 from paceline.drafters.selection import checkpoint_kind, draft_weights, drafter_names
+from paceline.drafters.versions.draft_model import tunable_draft_model
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
-from paceline.learner_store.draft_model import tunable_draft_model
-from paceline.types.errors import InvalidRequest
-from paceline.types.workers import TRAINABLE_DRAFTERS
 
 Build = Callable[[int, ExitStack], OfferedDrafter]
 """Loads a version on the engine thread, given its cache's capacity. Closing the stack there unloads it."""

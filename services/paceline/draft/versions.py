@@ -11,18 +11,18 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.types.errors import InvalidRequest, PacelineError
 from paceline.draft import room
 from paceline.draft.assembly import OfferedDrafter, as_version, compilers_of, describe_version
 from paceline.draft.engine_thread import EngineThread
 from paceline.draft.merged_copy import delete_abandoned_copies
 from paceline.draft.service import DraftService
 from paceline.draft.version_kinds import Build, HiddenVersions, ModelVersions, expected_size
+from paceline.drafters.versions.folder import LearningFolder, checksum
+from paceline.drafters.versions.state import LearningState, Version
 from paceline.engine.loader.checkpoint.adapter import is_adapter
-from paceline.learner_store.folder import LearningFolder, checksum
-from paceline.learner_store.state import LearningState, Version
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.types.errors import InvalidRequest, PacelineError
 
 if TYPE_CHECKING:
     from paceline.engine.grammar import Grammars

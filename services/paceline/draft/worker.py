@@ -12,6 +12,11 @@ except ``run`` are called from one thread. Times are seconds on a single monoton
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 
+from paceline.common.types.draft_tree import Commits, Trees
+from paceline.common.types.errors import InvalidRequest, Overloaded, StaleLease
+from paceline.common.types.features import FeatureChunk
+from paceline.common.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, ResyncReason, SessionOpen
+from paceline.common.types.params import MAX_DRAFT_TOKENS
 from paceline.draft.intake import WAIT_S, FeatureIntake
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, Lane, RoutedResult, empty_proposal, run_batch
 from paceline.draft.sessions import US_PER_S, LeasedSession, PendingTask
@@ -24,11 +29,6 @@ from paceline.drafters.interface import (
     SharedDrafter,
 )
 from paceline.speculation.tree_timing import TreeSchedule
-from paceline.types.draft_tree import Commits, Trees
-from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
-from paceline.types.features import FeatureChunk
-from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, ResyncReason, SessionOpen
-from paceline.types.params import MAX_DRAFT_TOKENS
 
 RETRY_AFTER_S = 1.0
 # A standing request lasts for the longer of these. Routers renew it twice a second, and the vLLM plugin every 32 steps.

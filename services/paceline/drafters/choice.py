@@ -12,6 +12,7 @@ drafters separately, and the others then compete without it.
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from paceline.common.types.messages import EMPTY_PROPOSAL, PREDICTION, Proposal
 from paceline.drafters.ahead.lookup_paths import LookupPaths
 from paceline.drafters.interface import (
     NO_PREFILL,
@@ -33,7 +34,6 @@ from paceline.drafters.interface import (
 )
 from paceline.drafters.lookups.records import LookupRecords, SessionRecords
 from paceline.speculation.guesses import better, max_tokens_of, model_request
-from paceline.types.messages import EMPTY_PROPOSAL, PREDICTION, Proposal
 
 NAME = "auto"
 

@@ -14,18 +14,25 @@ from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
+from paceline.common.types.cache_salt import cache_scope
+from paceline.common.types.draft_tree import DraftTree, Paths, pack_fractions
+from paceline.common.types.images import ImageSpan
+from paceline.common.types.messages import (
+    NO_PROPOSER,
+    PrefixDigest,
+    Proposal,
+    Proposer,
+    SessionOpen,
+    SparseDistribution,
+)
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.static_frozen import static_frozen_dataclass
 from paceline.speculation.requests import DraftRequest as DraftRequest  # noqa: PLC0414
 from paceline.speculation.requests import Guess as Guess  # noqa: PLC0414
 from paceline.speculation.tree_timing import TreeSchedule
-from paceline.types.cache_salt import cache_scope
-from paceline.types.draft_tree import DraftTree, Paths, pack_fractions
-from paceline.types.images import ImageSpan
-from paceline.types.messages import NO_PROPOSER, PrefixDigest, Proposal, Proposer, SessionOpen, SparseDistribution
-from paceline.types.params import SamplingParams
-from paceline.types.static_frozen import static_frozen_dataclass
 
 if TYPE_CHECKING:  # lookup-only workers do not load torch
-    from paceline.sampling.logits_processors import GrammarState
+    from paceline.engine.sampling.logits_processors import GrammarState
 
 
 @dataclass(frozen=True, slots=True)

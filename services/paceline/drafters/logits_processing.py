@@ -2,11 +2,11 @@
 
 from collections.abc import Sequence
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SamplingParams
 from paceline.drafters.interface import DraftSession
 from paceline.engine.grammar import Grammars
-from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SamplingParams
+from paceline.engine.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
 
 
 class DraftProcessors:

@@ -24,6 +24,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.types.messages import Proposal
 from paceline.drafters.ahead.chain_drafting import ChainDrafting, ChainHost
 from paceline.drafters.ahead.drafting import AheadDrafting
 from paceline.drafters.ahead.followed_session import TreeHost
@@ -36,11 +38,9 @@ from paceline.engine.chains import ChainStepper
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftEngine, DraftLoop, DraftSequence, DraftStepper, ForkingEngine, PagedEngine
 from paceline.engine.stand_in_chains import stand_in_stepper
-from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.speculation.length import LengthPolicy
 from paceline.speculation.prefill_policy import PrefillPolicy
 from paceline.speculation.step_budget import StepBudget
-from paceline.types.messages import Proposal
 
 log = logging.getLogger(__name__)
 

@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from paceline.common.types.messages import Proposal, SparseDistribution
 from paceline.drafters.interface import DraftSession
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine import isolation
 from paceline.engine.interface import DraftSequence, DraftStepper, PagedEngine, Slice, SliceResult, StepPlan
-from paceline.sampling.logits_processors import LogitsProcessor
-from paceline.sampling.sampler import NO_TOKEN
+from paceline.engine.sampling.logits_processors import LogitsProcessor
+from paceline.engine.sampling.sampler import NO_TOKEN
 from paceline.speculation.length import DraftLength
-from paceline.types.messages import Proposal, SparseDistribution
 
 MAX_CATCH_UP_TOKENS = 32  # computed while a round waits; more are left to the prefill
 

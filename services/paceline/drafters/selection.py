@@ -4,11 +4,11 @@ import json
 import os
 from pathlib import Path
 
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.errors import InvalidRequest, reason_of
+from paceline.common.types.workers import AUTO
 from paceline.drafters.hidden.mtp.config import MTP, has_head
 from paceline.engine.loader import resolver
-from paceline.types.errors import InvalidRequest, reason_of
-from paceline.types.workers import AUTO
 
 LOOKUPS = ("ngram", "continuation")  # drafters that need no model
 CPU_WINDOW_TOKENS = 1024

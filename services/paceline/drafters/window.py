@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from paceline.common.types.images import ImageSpan
 from paceline.drafters.interface import DraftSession
-from paceline.types.images import ImageSpan
 
 _OPENING_DIVISOR = 16  # the opening holds the start of the chat template, and the first tokens are attention sinks
 

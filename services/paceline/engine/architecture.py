@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from paceline.common.types.errors import InvalidRequest, Unsupported, UnsupportedModel
 from paceline.engine import probe
 from paceline.engine.layers import attention
 from paceline.engine.layers.experts import fused_experts
@@ -20,7 +21,6 @@ from paceline.engine.loader.checkpoint.hugging_face import load_config, truncate
 from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json
 from paceline.engine.loader.checkpoint.weights import as_invalid_request, meta_model
 from paceline.engine.models import llama
-from paceline.types.errors import InvalidRequest, Unsupported, UnsupportedModel
 
 _MAX_LAYERS = 1024  # building more takes too long; such a model is checked when it loads
 

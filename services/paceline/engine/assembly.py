@@ -9,7 +9,11 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from paceline.config.common import WEIGHT_CACHE_BYTES
+from paceline.common.config.common import WEIGHT_CACHE_BYTES
+from paceline.common.runtime.machine.heap import release_free_memory
+from paceline.common.runtime.programs.process import NOTE, WARNING
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported
+from paceline.common.types.images import PLACEHOLDER_FILE
 from paceline.engine import numerics
 from paceline.engine.fake import engine as fake
 from paceline.engine.interface import Engine
@@ -26,10 +30,6 @@ from paceline.engine.numa import interleaved_memory
 from paceline.engine.threads import set_threads
 from paceline.engine.vision.images import NativeImages, text_only_reason
 from paceline.engine.vision.limits import describe_support
-from paceline.runtime.machine.heap import release_free_memory
-from paceline.runtime.programs.process import NOTE, WARNING
-from paceline.types.errors import Described, InvalidRequest, Unsupported
-from paceline.types.images import PLACEHOLDER_FILE
 
 if TYPE_CHECKING:
     from paceline.engine.torch_engine import TorchEngine

@@ -2,7 +2,7 @@
 
 import torch
 
-from paceline.types.errors import InvalidRequest
+from paceline.common.types.errors import InvalidRequest
 
 
 def require_device(name: str, field: str) -> None:

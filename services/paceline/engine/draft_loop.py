@@ -14,10 +14,10 @@ from torch import Tensor
 
 from paceline.engine.chains import ChainBatch, Chains, runners_up_among
 from paceline.engine.interface import DraftLoopResult, DraftSequence, Slice, StepPlan
+from paceline.engine.sampling.alternatives import likeliest_tokens, rank_shortlist, runners_up_of, shortlist
+from paceline.engine.sampling.device_sampler import DeviceSampler
+from paceline.engine.sampling.sampler import NO_TOKEN, Row
 from paceline.engine.transfer import index_tensor, upload
-from paceline.sampling.alternatives import likeliest_tokens, rank_shortlist, runners_up_of, shortlist
-from paceline.sampling.device_sampler import DeviceSampler
-from paceline.sampling.sampler import NO_TOKEN, Row
 
 _Step = tuple[list[int], list[Row], Tensor, Tensor]  # the indices of its sequences, their rows, samples and logits
 _PLACEHOLDER = (0,)  # stands for a token that only the device knows

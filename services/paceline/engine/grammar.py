@@ -21,15 +21,15 @@ import torch
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 from torch import Tensor
 
+from paceline.common.runtime.threads.failure_isolation import panics_as_errors
+from paceline.common.types.capabilities import GRAMMAR_PREFIX
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.engine.array_bounds import UNROLLS_ARRAYS, array_bound_error
-from paceline.runtime.threads.failure_isolation import panics_as_errors
 from paceline.text.codec import TOKENIZER_FILE
 from paceline.text.lark import FLEXIBLE_SPACING, JSON_SPACE
 from paceline.text.reuse import reusable
 from paceline.text.tools.schemas import relaxations
-from paceline.types.capabilities import GRAMMAR_PREFIX
-from paceline.types.errors import Described, InvalidRequest, Unsupported
-from paceline.types.params import Grammar, GrammarKind
 
 _MAX_MESSAGE_CHARS = 250
 _LARK_CONTEXT = re.compile(r"\Aat \d+\(\d+\): (failed to compile JSON schema: )?|\s+\d+ \| .*", re.DOTALL)

@@ -2,7 +2,7 @@
 
 An engine owns the weights and the KV cache. It knows nothing of rounds or stop conditions, and serves verifiers and
 draft models alike. ``step`` and ``read_features`` block and run on the thread that loaded the engine (see
-``runtime.threads.compute``). ``reserve``, ``admit``, ``publish``, ``free`` and ``locate_features`` are
+``common.runtime.threads.compute``). ``reserve``, ``admit``, ``publish``, ``free`` and ``locate_features`` are
 bookkeeping and may be called from another thread during a step, ``admit`` and ``free`` only for sessions that are not
 in that step.
 """
@@ -14,16 +14,16 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 from torch import Tensor
 
+from paceline.common.types.capabilities import Capabilities
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.images import TEXT_ONLY, ImageSupport, ImageTokens, Pixels
+from paceline.common.types.messages import Draft, SparseDistribution, TokenLogprobs
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.static_frozen import static_frozen_dataclass
+from paceline.common.types.workers import ComputeResources, HeadInfo
 from paceline.engine.kv_cache.blocks import Blocks
 from paceline.engine.kv_cache.pages import KvRequest
-from paceline.sampling.logits_processors import RowLogitsProcessor
-from paceline.types.capabilities import Capabilities
-from paceline.types.errors import InvalidRequest
-from paceline.types.images import TEXT_ONLY, ImageSupport, ImageTokens, Pixels
-from paceline.types.messages import Draft, SparseDistribution, TokenLogprobs
-from paceline.types.params import SamplingParams
-from paceline.types.static_frozen import static_frozen_dataclass
-from paceline.types.workers import ComputeResources, HeadInfo
+from paceline.engine.sampling.logits_processors import RowLogitsProcessor
 
 RUNNERS_UP = 3  # per draft token, as candidates for branches
 MAX_RUNNERS_UP = 11  # that a DraftStepper can return

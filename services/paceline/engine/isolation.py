@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from paceline.common.runtime.threads.failure_isolation import isolate_failures
 from paceline.engine.interface import PagedEngine, Slice, SliceResult, StepPlan, StepResult
-from paceline.runtime.threads.failure_isolation import isolate_failures
-from paceline.sampling.sampler import NO_TOKEN
+from paceline.engine.sampling.sampler import NO_TOKEN
 
 
 def step(engine: PagedEngine, plan: StepPlan) -> StepResult:

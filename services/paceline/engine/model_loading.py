@@ -10,6 +10,8 @@ from typing import Any
 
 import torch
 
+from paceline.common.runtime.programs.process import NOTE, WARNING
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.engine import probe, timing
 from paceline.engine.backends import unfused
 from paceline.engine.backends.interface import torch_matmuls_requested
@@ -34,8 +36,6 @@ from paceline.engine.models import llama
 from paceline.engine.models.context import fix_context, longrope_boundary
 from paceline.engine.prepare import TorchOptions, WarmStart
 from paceline.engine.torch_engine import TorchEngine
-from paceline.runtime.programs.process import NOTE, WARNING
-from paceline.types.errors import InvalidRequest, Unsupported
 
 
 @dataclass(frozen=True, slots=True)

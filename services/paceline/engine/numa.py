@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from paceline.runtime.machine.cgroups import ROOT
-from paceline.runtime.machine.resources import available_cpus
+from paceline.common.runtime.machine.cgroups import ROOT
+from paceline.common.runtime.machine.resources import available_cpus
 
 MPOL_DEFAULT = 0
 MPOL_INTERLEAVE = 3

@@ -6,11 +6,11 @@ from importlib.metadata import version
 
 import torch
 
+from paceline.common.types.params import NOTHING_SUPPRESSED, SuppressedTokens
 from paceline.engine.grammar import VERSION as GRAMMAR_VERSION
 from paceline.engine.hardware import processor
 from paceline.engine.interface import EngineInfo
-from paceline.sampling.sampler import SAMPLER_VERSION
-from paceline.types.params import NOTHING_SUPPRESSED, SuppressedTokens
+from paceline.engine.sampling.sampler import SAMPLER_VERSION
 
 _CPU_FLAGS = ("avx2", "avx512f", "avx512_bf16", "avx512_fp16", "avx512_vnni", "amx_bf16", "amx_fp16")
 # Results that are equal at any thread count take the class of this count. Omitting the count instead would give a new

@@ -9,6 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from paceline.common.runtime.programs.process import NOTE
+from paceline.common.types.errors import Unsupported
 from paceline.engine import probe
 from paceline.engine.backends.interface import FusedModel
 from paceline.engine.backends.registry import BackendChoice, select_backend
@@ -32,8 +34,6 @@ from paceline.engine.layers.linear import (
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.layers.recurrent import replace_recurrent_layers
-from paceline.runtime.programs.process import NOTE
-from paceline.types.errors import Unsupported
 
 _MAX_VECTOR_WIDTH = 64  # elements per iteration of torch's vectorised loops; a tensor's tail takes another code path
 _MAX_GATHER_BYTES = 48 << 20  # bounds the float32 copies of K and V that torch attention holds at once

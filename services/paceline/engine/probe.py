@@ -11,6 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported, UnsupportedModel
+from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.shapes import NO_KV, CacheShape, LayerShape, RecurrentShape, limiting_windows
@@ -25,8 +27,6 @@ from paceline.engine.loader.checkpoint.model_types import RECURRENT_LAYER_TYPES
 from paceline.engine.loader.checkpoint.weights import as_invalid_request
 from paceline.engine.models.layer_sample import only_layers, representatives
 from paceline.engine.models.taps import decoder_layers
-from paceline.types.errors import Described, InvalidRequest, Unsupported, UnsupportedModel
-from paceline.types.params import SamplingParams
 
 TRACE_ROWS = 16
 CONTEXT_MIN = TRACE_ROWS

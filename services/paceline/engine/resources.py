@@ -2,8 +2,8 @@
 
 import torch
 
-from paceline.runtime.machine.resources import local_resources
-from paceline.types.workers import ComputeResources
+from paceline.common.runtime.machine.resources import local_resources
+from paceline.common.types.workers import ComputeResources
 
 
 def resources_of(device: torch.device) -> ComputeResources:

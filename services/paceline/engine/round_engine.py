@@ -14,12 +14,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
+from paceline.common.types.images import ImageSpan
+from paceline.common.types.messages import NO_PROPOSER, Proposer
+from paceline.common.types.params import MAX_DRAFT_TOKENS, SamplingParams
 from paceline.engine.interface import EngineInfo, Scores
 from paceline.speculation.draft_buffer import TreeRow
 from paceline.speculation.step_shape import RowOffer
-from paceline.types.images import ImageSpan
-from paceline.types.messages import NO_PROPOSER, Proposer
-from paceline.types.params import MAX_DRAFT_TOKENS, SamplingParams
 
 NO_SCORES = Scores()
 

@@ -9,6 +9,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
 
+from paceline.common.types.draft_tree import Paths
+from paceline.common.types.messages import NO_PROPOSER, Proposal, TokenLogprobs
+from paceline.common.types.params import MAX_LOGPROBS, SamplingParams
 from paceline.engine.round_engine import (
     BatchResult,
     BatchUpdate,
@@ -21,9 +24,6 @@ from paceline.engine.round_engine import (
 )
 from paceline.speculation.draft_buffer import TreeRow
 from paceline.speculation.step_shape import RowOffer
-from paceline.types.draft_tree import Paths
-from paceline.types.messages import NO_PROPOSER, Proposal, TokenLogprobs
-from paceline.types.params import MAX_LOGPROBS, SamplingParams
 
 PROMPT_TOKENS = 12
 # At this temperature the noise picks the token, so tokens vary for any model and rounding almost never changes one.

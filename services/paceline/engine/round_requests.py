@@ -4,14 +4,14 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import NamedTuple
 
+from paceline.common.runtime.threads.failure_isolation import as_error
+from paceline.common.types.draft_tree import FRACTIONS
 from paceline.engine.interface import EngineInfo
 from paceline.engine.round_engine import BatchUpdate, ChosenDrafts, Grant, NewRequest
-from paceline.runtime.threads.failure_isolation import as_error
-from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
-from paceline.sampling.sampler import NO_TOKEN
+from paceline.engine.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
+from paceline.engine.sampling.sampler import NO_TOKEN
 from paceline.speculation.draft_buffer import Chain, DraftBuffer
 from paceline.speculation.head import HeadAcceptance, shared_acceptance
-from paceline.types.draft_tree import FRACTIONS
 
 # Starts to compile a request's grammar, and to advance it past the committed output.
 CompileGrammar = Callable[[NewRequest], Future[GrammarState]]

@@ -6,11 +6,11 @@ import time
 from collections.abc import Sequence
 from statistics import median
 
+from paceline.common.types.params import SamplingParams
 from paceline.engine.round_engine import BatchUpdate, RoundEngine
 from paceline.engine.round_probe import PROMPT_TOKENS, ProbeSession, close_sessions, probe_step, random_prompt
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.step_shape import StepProfile
-from paceline.types.params import SamplingParams
 
 BUDGET_S = 3.0  # the remaining timings are skipped once it is spent
 BATCH_SIZES = (4, 8, 12, 16, 32)

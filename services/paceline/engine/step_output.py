@@ -7,14 +7,14 @@ from itertools import accumulate, pairwise
 import torch
 from torch import Tensor
 
+from paceline.common.runtime.threads.failure_isolation import isolate_failures
+from paceline.common.types.params import NOTHING_SUPPRESSED, SuppressedTokens
 from paceline.engine.interface import Scores, Slice, StepPlan, StepResult
-from paceline.runtime.threads.failure_isolation import isolate_failures
-from paceline.sampling import batch_sampler
-from paceline.sampling.alternatives import likeliest_tokens
-from paceline.sampling.logprobs import batch_logprobs
-from paceline.sampling.sampler import NO_TOKEN, FastSampler, Row
-from paceline.sampling.suppression import suppressing
-from paceline.types.params import NOTHING_SUPPRESSED, SuppressedTokens
+from paceline.engine.sampling import batch_sampler
+from paceline.engine.sampling.alternatives import likeliest_tokens
+from paceline.engine.sampling.logprobs import batch_logprobs
+from paceline.engine.sampling.sampler import NO_TOKEN, FastSampler, Row
+from paceline.engine.sampling.suppression import suppressing
 
 
 def _sampler_rows(piece: Slice) -> list[Row]:

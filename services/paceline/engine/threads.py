@@ -4,9 +4,9 @@ import os
 
 import torch
 
+from paceline.common.runtime.machine.cores import usable_cores, useful_threads
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.runtime.machine.cores import usable_cores, useful_threads
 
 _USER_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS")  # torch has already applied them
 

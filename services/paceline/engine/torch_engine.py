@@ -14,6 +14,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from paceline.common.types.capabilities import Capabilities
+from paceline.common.types.images import ImageSupport
+from paceline.common.types.params import NOTHING_SUPPRESSED, SuppressedTokens
 from paceline.engine import numerics, probe, timing
 from paceline.engine.backends.interface import FusedPredictionLayer, PredictionInput, PredictionStep
 from paceline.engine.backends.torch.recurrence import with_recurrence
@@ -44,13 +47,10 @@ from paceline.engine.models.layer_sample import only_layers
 from paceline.engine.models.taps import StateRecorder, Taps
 from paceline.engine.prepare import COLD_START, TorchOptions, WarmStart, prepare
 from paceline.engine.resources import resources_of
+from paceline.engine.sampling.sampler import Row, sample
 from paceline.engine.step_output import draw
 from paceline.engine.vision.images import NativeImages
 from paceline.engine.vision.rows import PlacedImage, add_images
-from paceline.sampling.sampler import Row, sample
-from paceline.types.capabilities import Capabilities
-from paceline.types.images import ImageSupport
-from paceline.types.params import NOTHING_SUPPRESSED, SuppressedTokens
 
 _PROBE_ROWS = 16  # the unit of row counts in checks and timings, unless the row tile is larger
 

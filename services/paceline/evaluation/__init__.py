@@ -1,1 +1,1 @@
-"""Reports and plots for ``paceline eval`` and ``paceline serve --demo``."""
+"""Measures what speculation gains, for ``paceline eval``, and predicts it, for ``paceline advise``."""

@@ -7,13 +7,13 @@ from typing import Annotated, Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
+from paceline.common.files.json_document import read_json_object
+from paceline.common.files.text import display_name
+from paceline.common.terminal.errors import BadInput
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.evaluation.grading import Grader
 from paceline.evaluation.paired import Timings
 from paceline.evaluation.report import PLAIN, Evaluation
-from paceline.files.json_document import read_json_object
-from paceline.files.text import display_name
-from paceline.terminal.errors import BadInput
-from paceline.types.errors import Described, InvalidRequest
 
 _EXPECTED = "a report of `paceline eval --json`"
 _Figure = Annotated[float, Field(ge=0, allow_inf_nan=False)]

@@ -6,9 +6,9 @@ from typing import Any, Literal
 
 from paceline_client import AsyncClient, FinishReason, Speculation
 
-from paceline.files.prompts import Prompt
+from paceline.common.files.prompts import Prompt
+from paceline.common.types.errors import Unavailable
 from paceline.speculation.figures import AcceptanceStats, ObservedRound
-from paceline.types.errors import Unavailable
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,20 +6,20 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from paceline.common.files.answers import read_answers
+from paceline.common.files.prompts import Prompt, PromptFormat, load_prompts
+from paceline.common.files.schemas import read_schema
+from paceline.common.files.text import display_name
+from paceline.common.terminal.errors import BadInput, require
+from paceline.common.terminal.table import printable
+from paceline.common.types.errors import Described, InvalidRequest, quoted
 from paceline.evaluation.conversations import Reply
 from paceline.evaluation.report import Evaluation, digest
 from paceline.evaluation.tables import format_number, format_table
-from paceline.files.answers import read_answers
-from paceline.files.prompts import Prompt, PromptFormat, load_prompts
-from paceline.files.schemas import read_schema
-from paceline.files.text import display_name
 from paceline.scoring.custom import load_scorer
 from paceline.scoring.numbers import final_number, is_ambiguous
 from paceline.scoring.scorers import Scorer, exact, final_answer, numeric
 from paceline.speculation.figures import mean
-from paceline.terminal.errors import BadInput, require
-from paceline.terminal.table import printable
-from paceline.types.errors import Described, InvalidRequest, quoted
 
 _COMPARING = {"exact": exact, "numeric": numeric}  # these can score only the turns that have a reference
 _SCHEMA = "json-schema"

@@ -7,9 +7,9 @@ from pathlib import Path
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
+from paceline.common.files.output_kinds import EVALUATION_DPI, EVALUATION_HEIGHT_INCHES, EVALUATION_PLOT
+from paceline.common.files.outputs import write_output
 from paceline.evaluation.report import Evaluation
-from paceline.files.output_kinds import EVALUATION_DPI, EVALUATION_HEIGHT_INCHES, EVALUATION_PLOT
-from paceline.files.outputs import write_output
 from paceline.speculation.figures import AcceptanceStats
 
 Curve = Callable[[AcceptanceStats], Sequence[float | None]]

@@ -9,10 +9,10 @@ from typing import Any
 
 from paceline_client import Model
 
+from paceline.common.files.prompts import Prompt
 from paceline.evaluation.conversations import ConversationResult, PromptOptions
 from paceline.evaluation.paired import Timings
 from paceline.evaluation.turns import batches
-from paceline.files.prompts import Prompt
 from paceline.speculation.calibration import fit_temperatures, survival_ece
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.figures import AcceptanceStats, ObservedRound, mean

@@ -7,8 +7,8 @@ import stat
 from pathlib import Path
 from typing import Any
 
-from paceline.files.output_kinds import EVALUATION_REPORT
-from paceline.files.outputs import write_output
+from paceline.common.files.output_kinds import EVALUATION_REPORT
+from paceline.common.files.outputs import write_output
 
 
 def write_report(record: dict[str, Any], path: Path, baseline: Path | None, *, passed: bool) -> Path:

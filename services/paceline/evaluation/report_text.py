@@ -1,10 +1,10 @@
 """An evaluation's results as tables, each with an explanation."""
 
+from paceline.common.types.capabilities import UP_TO_ROUNDING
 from paceline.evaluation.paired import margin
 from paceline.evaluation.report import DEFAULT, PLAIN, Evaluation
 from paceline.evaluation.tables import MISSING, Table, format_number, format_percent, format_table
 from paceline.speculation.figures import mean
-from paceline.types.capabilities import UP_TO_ROUNDING
 
 MAX_POSITIONS = 12  # that fit a line; a lookup drafts many more
 _SPEED_COLUMNS = (

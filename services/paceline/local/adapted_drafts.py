@@ -4,11 +4,11 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader import cache_folder, resolver
 from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
-from paceline.types.errors import InvalidRequest
 
 
 def target_folder(target: LocalModel) -> Path:

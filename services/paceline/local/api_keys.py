@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 import yaml
 
-from paceline.types.errors import Described, InvalidRequest
-from paceline.types.requests import DEFAULT_TENANT
+from paceline.common.types.errors import Described, InvalidRequest
+from paceline.common.types.requests import DEFAULT_TENANT
 
 _VALID_IN_HEADER = re.compile(r"[!-~]{1,512}")
 

@@ -5,8 +5,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
-from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.workers import AUTO
 from paceline.drafters.hidden.mtp.config import MTP, has_head
 from paceline.drafters.selection import draft_weights
 from paceline.engine.hardware import processor
@@ -38,7 +39,6 @@ from paceline.local.gpu.draft_chooser import VllmDraftChooser
 from paceline.local.gpu.inventory import Gpu
 from paceline.local.memory import has_room_for_draft
 from paceline.local.spec import NO_MODEL, SELF, SELF_WEIGHTS, ClusterSpec, Configurations
-from paceline.types.workers import AUTO
 
 _MIN_SELF_PARAMETERS = 10**9  # a smaller model changes too much at 4 bits
 _SHIPPED_SUMMARY = "the shipped drafter, which was trained for this model"

@@ -12,12 +12,12 @@ from typing import Any
 
 from pydantic import Field
 
-from paceline.config.base import StrictConfig
+from paceline.common.config.base import StrictConfig
+from paceline.common.redis_client.local_server import LocalRedisServer, find_program
+from paceline.common.types.errors import InvalidRequest, Unavailable
 from paceline.engine.loader.cache_folder import cache_root
 from paceline.local.child import ChildState, Observer, Restart
 from paceline.local.managed_redis import ManagedRedis
-from paceline.redis_client.local_server import LocalRedisServer, find_program
-from paceline.types.errors import InvalidRequest, Unavailable
 
 NAME = "cache"
 OWN = "own"
@@ -139,8 +139,8 @@ class SharedCache:
     async def _check_external(self, url: str) -> None:
         """Report an external server's problems. Workers retry on their own, so they notice when it recovers."""
         # redis-py is slow to import, which must not delay the start of the workers.
-        from paceline.redis_client.address import Address  # noqa: PLC0415
-        from paceline.redis_client.discovery import discover  # noqa: PLC0415
+        from paceline.common.redis_client.address import Address  # noqa: PLC0415
+        from paceline.common.redis_client.discovery import discover  # noqa: PLC0415
 
         try:
             address = Address.parse(url)

@@ -20,12 +20,12 @@ from typing import BinaryIO
 
 import psutil
 
-from paceline.runtime.machine.ports import Reservation, host_of
-from paceline.runtime.programs.command import EXIT_RETRY
-from paceline.runtime.programs.process import ReadyLine, parse_address, parse_notice, parse_ready
-from paceline.runtime.programs.pulse import FROZEN_TIMEOUT_S, wait_until_frozen
-from paceline.runtime.programs.stop_order import SUPERVISOR_VARIABLE, StopPipe
-from paceline.types.errors import InvalidRequest, StartFailed
+from paceline.common.runtime.machine.ports import Reservation, host_of
+from paceline.common.runtime.programs.command import EXIT_RETRY
+from paceline.common.runtime.programs.process import ReadyLine, parse_address, parse_notice, parse_ready
+from paceline.common.runtime.programs.pulse import FROZEN_TIMEOUT_S, wait_until_frozen
+from paceline.common.runtime.programs.stop_order import SUPERVISOR_VARIABLE, StopPipe
+from paceline.common.types.errors import InvalidRequest, StartFailed
 
 POLL_S = 0.05
 TAIL_BYTES = 8192

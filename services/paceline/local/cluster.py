@@ -17,7 +17,12 @@ from typing import Any, Self, cast
 
 import yaml
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.machine.ports import is_everywhere, require_free
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.runtime.programs.process import ReadyLine
+from paceline.common.runtime.rpc import trust
+from paceline.common.types.errors import NotFound, PacelineError, StartFailed, Unavailable
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local.api_keys import keys_file_text
 from paceline.local.cache import CacheSection, SharedCache
@@ -30,11 +35,6 @@ from paceline.local.run_folder import API_KEYS_FILE, RunFolder
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.state_server import needs_state_server, start_state_server
 from paceline.local.supervisor import Supervisor
-from paceline.runtime.machine.ports import is_everywhere, require_free
-from paceline.runtime.programs.command import Progress
-from paceline.runtime.programs.process import ReadyLine
-from paceline.runtime.rpc import trust
-from paceline.types.errors import NotFound, PacelineError, StartFailed, Unavailable
 
 __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]
 

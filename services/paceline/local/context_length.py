@@ -2,12 +2,12 @@
 
 import os
 
-from paceline.config.verifier import TargetEngineConfig
+from paceline.common.config.verifier import TargetEngineConfig
+from paceline.common.types.capabilities import VLLM
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local import vllm_launch
 from paceline.local.checkpoint import Checkpoint
-from paceline.types.capabilities import VLLM
-from paceline.types.errors import InvalidRequest
 
 
 def check_context_length(engine: TargetEngineConfig, target: LocalModel) -> None:

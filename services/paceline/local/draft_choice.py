@@ -5,12 +5,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from paceline.common.types.errors import PacelineError
 from paceline.engine.loader import resolver
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local import catalogue
 from paceline.local.drafter_trial import Expectation
 from paceline.local.spec import NO_MODEL, ClusterSpec, Configurations
-from paceline.types.errors import PacelineError
 
 DESCRIPTIONS: dict[catalogue.DraftKind, str] = {
     "sibling": "a smaller model of the target's family",

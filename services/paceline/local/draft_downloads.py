@@ -4,6 +4,8 @@ import hashlib
 import os
 from pathlib import Path
 
+from paceline.common.runtime.programs.interpreter import module_command
+from paceline.common.types.errors import PacelineError
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.loader import cache_folder, resolver, subprocesses
 from paceline.engine.loader.footprint import file_bytes
@@ -12,8 +14,6 @@ from paceline.engine.loader.hub.client import Unreachable
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local.adapted_drafts import find_adapted
-from paceline.runtime.programs.interpreter import module_command
-from paceline.types.errors import PacelineError
 
 _IMPORT_MEMORY_FACTOR = 5  # of the checkpoint's size: two float32 copies and the target's embedding
 

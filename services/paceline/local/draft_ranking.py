@@ -7,10 +7,10 @@ fitted on two AVX2 cores. The ranking uses them everywhere, so that replicas on 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
+from paceline.common.runtime.machine.cores import useful_threads
 from paceline.engine.loader.checkpoint.adapter import DRAFT_TOKENS
 from paceline.engine.loader.footprint import Footprint
 from paceline.local.catalogue import DraftKind
-from paceline.runtime.machine.cores import useful_threads
 
 MIN_GAIN = 1.2  # less is within the error of the estimate
 _LARGER_DRAFT_MARGIN = 1.1  # a larger draft also takes longer to download, load and prefill

@@ -4,17 +4,17 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, cast
 
-from paceline.config.learner import LearnerConfig
+from paceline.common.config.learner import LearnerConfig
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import DEFAULT_TENANT
+from paceline.common.types.workers import TRAINABLE_DRAFTERS
 from paceline.drafters.selection import checkpoint_kind
+from paceline.drafters.versions.draft_model import tunable_draft_model
+from paceline.drafters.versions.folder import LearningFolder
+from paceline.drafters.versions.identity import default_folder
 from paceline.engine.loader.checkpoint.adapter import is_adapter
-from paceline.learner_store.draft_model import tunable_draft_model
-from paceline.learner_store.folder import LearningFolder
-from paceline.learner_store.identity import default_folder
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import configures_head
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import DEFAULT_TENANT
-from paceline.types.workers import TRAINABLE_DRAFTERS
 
 
 def learning_defaults(configs: Configurations, requested: Configurations | None = None) -> dict[str, dict[str, Any]]:

@@ -6,11 +6,11 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from paceline.common.redis_client.local_server import LocalRedisServer
+from paceline.common.runtime.machine.folders import restore_private_folder
+from paceline.common.types.errors import Unavailable
 from paceline.local.child import ChildState, Observer, Restart
 from paceline.local.run_folder import CHECK_INTERVAL_S
-from paceline.redis_client.local_server import LocalRedisServer
-from paceline.runtime.machine.folders import restore_private_folder
-from paceline.types.errors import Unavailable
 
 
 class ManagedRedis:

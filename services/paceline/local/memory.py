@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
-from paceline.config.common import EngineConfig
-from paceline.config.draft import HiddenDrafterConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import HiddenDrafterConfig
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.drafters.hidden.mtp import config as mtp
 from paceline.drafters.selection import draft_weights
 from paceline.engine.kv_cache.capacity import (
@@ -30,7 +31,6 @@ from paceline.engine.loader.resolver import LocalModel
 from paceline.local import state_server
 from paceline.local.cache import OWN, CacheSection, gpu_redis_bytes
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.types.errors import Described, InvalidRequest
 
 _PROCESS_BYTES = 256 << 20  # an interpreter with its libraries
 _RAY_BYTES = 256 << 20  # its control processes

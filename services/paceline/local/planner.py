@@ -5,7 +5,11 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
-from paceline.config.verifier import PINNED_BYTES_PER_S
+from paceline.common.config.verifier import PINNED_BYTES_PER_S
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.types.capabilities import NATIVE
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.workers import AUTO
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader.footprint import file_bytes
 from paceline.engine.loader.resolver import LocalModel
@@ -27,10 +31,6 @@ from paceline.local.memory import MemoryPlan, plan_memory, plan_pinned_memory
 from paceline.local.preflight import fetch_weights, locate_models, needs_translation, warn_about_large_draft
 from paceline.local.spec import NO_MODEL, ClusterSpec, Configurations
 from paceline.local.threads import ThreadBudget, model_limits
-from paceline.runtime.programs.command import Progress
-from paceline.types.capabilities import NATIVE
-from paceline.types.errors import InvalidRequest
-from paceline.types.workers import AUTO
 from paceline.vllm_adapter import release
 
 _SLOWEST_LOAD_BYTES_PER_S = 1 << 20  # weights are hashed, checked, packed and timed, perhaps from a network disk

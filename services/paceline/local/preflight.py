@@ -4,7 +4,8 @@ import threading
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 
-from paceline.config.common import EngineConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.types.errors import PacelineError
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import resolver
@@ -14,7 +15,6 @@ from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import vocabularies_differ
-from paceline.types.errors import PacelineError
 
 _MAX_USEFUL_DRAFT_SHARE = 0.5
 

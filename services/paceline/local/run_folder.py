@@ -6,10 +6,10 @@ import tempfile
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from paceline.files.atomic import PRIVATE_FILE, PRIVATE_FOLDER, write_atomically
-from paceline.files.output_kinds import API_KEYS, SERVICE_CONFIG, TOKEN
-from paceline.files.outputs import FileKind, check_output, signed_yaml, stamp
-from paceline.runtime.machine.folders import marked_in_use, restore_private_folder
+from paceline.common.files.atomic import PRIVATE_FILE, PRIVATE_FOLDER, write_atomically
+from paceline.common.files.output_kinds import API_KEYS, SERVICE_CONFIG, TOKEN
+from paceline.common.files.outputs import FileKind, check_output, signed_yaml, stamp
+from paceline.common.runtime.machine.folders import marked_in_use, restore_private_folder
 
 CHECK_INTERVAL_S = 1.0
 API_KEYS_FILE = "api-keys.yaml"

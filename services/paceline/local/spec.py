@@ -8,28 +8,28 @@ from typing import Any, cast
 
 from pydantic import Field
 
-from paceline.config.base import StrictConfig
-from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig, DraftEngineConfig
-from paceline.config.learner import LearnerConfig
-from paceline.config.loading import COMMAND_LINE, build, parse_override, read_config
-from paceline.config.router import RouterConfig
-from paceline.config.unknown_keys import Scope
-from paceline.config.values import Override, flatten
-from paceline.config.verifier import VerifierConfig
+from paceline.autoscaler.kubernetes.settings import AutoscalerConfig
+from paceline.common.config.base import StrictConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import DraftConfig, DraftEngineConfig
+from paceline.common.config.learner import LearnerConfig
+from paceline.common.config.loading import COMMAND_LINE, build, parse_override, read_config
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.unknown_keys import Scope
+from paceline.common.config.values import Override, flatten
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.files.strict_yaml import Node
+from paceline.common.runtime.programs.interpreter import module_arguments
+from paceline.common.types.capabilities import NATIVE, VLLM
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.workers import AUTO
 from paceline.drafters import selection
 from paceline.engine.loader import ollama
-from paceline.files.strict_yaml import Node
 from paceline.local.api_keys import check_key
 from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
 from paceline.local.threads import CpuAllocation, ThreadBudget
 from paceline.local.vllm_launch import LONGEST_THAT_FITS, num_processes
-from paceline.runtime.programs.interpreter import module_arguments
-from paceline.scaling.autoscaler.settings import AutoscalerConfig
-from paceline.types.capabilities import NATIVE, VLLM
-from paceline.types.errors import InvalidRequest
-from paceline.types.workers import AUTO
 
 KINDS: dict[str, type[StrictConfig]] = {
     "verifier": VerifierConfig,

@@ -6,11 +6,11 @@ either. Budgets also stay in their state folder.
 
 import asyncio
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.local_server import STATE_OPTIONS, LocalRedisServer, find_program
+from paceline.common.types.errors import InvalidRequest, Unavailable
 from paceline.local.child import Observer, Restart
 from paceline.local.managed_redis import ManagedRedis
-from paceline.redis_client.local_server import STATE_OPTIONS, LocalRedisServer, find_program
-from paceline.types.errors import InvalidRequest, Unavailable
 
 NAME = "state"
 MAX_BYTES = 1 << 30

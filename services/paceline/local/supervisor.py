@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from paceline.common.runtime.programs.process import ReadyLine
 from paceline.local.child import Child, Observer, ProcessSpec
-from paceline.runtime.programs.process import ReadyLine
 
 DependentSpec = Callable[[Mapping[str, str]], ProcessSpec]
 """Builds a child's specification from the other children's addresses, by name."""

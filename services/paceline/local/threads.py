@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.runtime.machine.cores import usable_cores, useful_threads
+from paceline.common.runtime.machine.resources import available_cpus
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.runtime.machine.cores import usable_cores, useful_threads
-from paceline.runtime.machine.resources import available_cpus
 
 
 @dataclass(frozen=True, slots=True)

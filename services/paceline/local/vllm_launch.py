@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from decimal import Decimal
 
-from paceline.types.errors import InvalidRequest
+from paceline.common.types.errors import InvalidRequest
 
 LONGEST_THAT_FITS = -1  # as a context length
 

@@ -13,16 +13,16 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from types import FrameType
 
-from paceline.config.loading import load
-from paceline.config.router import RouterConfig
+from paceline.common.config.loading import load
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.machine.heap import loading
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.runtime.programs import command, process
+from paceline.common.runtime.programs.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
+from paceline.common.types.errors import InvalidRequest, PacelineError
 from paceline.router.serve.checks import check_config
 from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
 from paceline.router.shared_state import former_redis_url, is_network_redis
-from paceline.runtime.machine.heap import loading
-from paceline.runtime.machine.ports import Reservation
-from paceline.runtime.programs import command, process
-from paceline.runtime.programs.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
-from paceline.types.errors import InvalidRequest, PacelineError
 
 DESCRIPTION = "Run a router, which serves the gRPC and OpenAI-compatible HTTP APIs and schedules rounds on the workers."
 STOP_TIMEOUT_S = 20.0  # for Ray to shut down, in addition to the drain timeout; remaining processes are then killed

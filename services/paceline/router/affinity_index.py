@@ -1,6 +1,6 @@
 """A Redis index of where routers have sent prompts, so that each prefers the verifier that has the prefix cached.
 
-An entry maps a prefix hash (``placement.affinity``, within a cache scope) to the last verifier's address. Only a few
+An entry maps a prefix hash (``router.placement.affinity``, within a cache scope) to the last verifier's address. Only a few
 prefixes of a prompt are indexed, each 1.5 times as long as the one before. Entries are hints: they count only for
 verifiers that this router knows, and a slow or unreachable index gives none.
 """
@@ -8,10 +8,10 @@ verifiers that this router knows, and a slow or unreachable index gives none.
 import asyncio
 from collections.abc import Sequence
 
-from paceline.placement.affinity import HASH_BLOCK_TOKENS, prefix_hashes
-from paceline.redis_client.client import RedisClient
-from paceline.redis_client.keyspace import PLACEMENT_PREFIX, Keyspace
-from paceline.types.workers import CacheTier
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.redis_client.keyspace import PLACEMENT_PREFIX, Keyspace
+from paceline.common.types.workers import CacheTier
+from paceline.router.placement.affinity import HASH_BLOCK_TOKENS, prefix_hashes
 
 BUDGET_S = 0.05
 TTL_S = 3600.0

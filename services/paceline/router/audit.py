@@ -11,14 +11,14 @@ from dataclasses import asdict, dataclass, field, replace
 from importlib import metadata
 from typing import Any
 
-from paceline.audit.records import Record, SessionRecords
-from paceline.audit.writer import AuditWriter
-from paceline.config.router import RouterConfig
-from paceline.guardrails.guardrails import GuardrailDecision
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import DeadlineExceeded, Overloaded, Unavailable
+from paceline.common.types.facts import RequestFact, RoundFact
+from paceline.common.types.requests import REPLAY_CONTENT, ContentPolicy, Request, Started, StreamEvent
+from paceline.router.audit.records import Record, SessionRecords
+from paceline.router.audit.writer import AuditWriter
 from paceline.router.tenants.rate_limit import RateLimit
-from paceline.types.errors import DeadlineExceeded, Overloaded, Unavailable
-from paceline.types.facts import RequestFact, RoundFact
-from paceline.types.requests import REPLAY_CONTENT, ContentPolicy, Request, Started, StreamEvent
+from paceline.speculation.guardrails.guardrails import GuardrailDecision
 
 MAX_REJECTIONS_PER_MINUTE = 600  # recorded per tenant; a rejected request costs its sender nothing
 MAX_BLOCKED_S = 30.0  # then a running request fails, and its client can resume it on another router

@@ -6,15 +6,15 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol
 
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.types.errors import PacelineError, Unavailable
+from paceline.common.types.requests import UNRESTRICTED, Model, Quota, Request, Started, StreamEvent
 from paceline.router.images.chat import ChatImages
 from paceline.router.tenants.meter import Meter
 from paceline.router.validation import DEFAULT_CONTEXT_LENGTH
-from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import TokenReader
-from paceline.types.errors import PacelineError, Unavailable
-from paceline.types.requests import UNRESTRICTED, Model, Quota, Request, Started, StreamEvent
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.rpc.trust import Trust
+from paceline.common.types.draft_tree import Trees
+from paceline.common.types.errors import PacelineError, Unavailable
+from paceline.common.types.messages import DraftResult, StepReport
+from paceline.common.types.requests import Event
+from paceline.common.types.workers import CacheTier, CacheUsage, DrafterInfo, Release, Side, UnusedDrafter, VerifierInfo
 from paceline.discovery.links import (
     Codecs,
     DraftAdapter,
@@ -28,14 +34,8 @@ from paceline.router.rounds.counters import WorkerState
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers.membership import MembershipChange, WorkerKey
 from paceline.router.rounds.workers.table import KnownDraftWorker, KnownVerifier
-from paceline.runtime.rpc.trust import Trust
 from paceline.text.chat_format import ChatFormat
 from paceline.text.pool import TextPool
-from paceline.types.draft_tree import Trees
-from paceline.types.errors import PacelineError, Unavailable
-from paceline.types.messages import DraftResult, StepReport
-from paceline.types.requests import Event
-from paceline.types.workers import CacheTier, CacheUsage, DrafterInfo, Release, Side, UnusedDrafter, VerifierInfo
 
 log = logging.getLogger(__name__)
 

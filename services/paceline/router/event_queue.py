@@ -4,11 +4,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
+from paceline.common.types.messages import Finish
+from paceline.common.types.requests import Chunk, Committed, Completed, Delivery, Event, Started, StreamEvent
+from paceline.common.types.workers import VerifierInfo
 from paceline.router.pacer import StreamPacer
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.types.messages import Finish
-from paceline.types.requests import Chunk, Committed, Completed, Delivery, Event, Started, StreamEvent
-from paceline.types.workers import VerifierInfo
 
 HIGH_WATERMARK = 256  # unread events, one per round, at which a session is paused
 LOW_WATERMARK = 64  # unread events at which it resumes

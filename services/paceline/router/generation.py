@@ -7,6 +7,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
+from paceline.common.runtime.threads.shares import RETRY_AFTER_S, Shares
+from paceline.common.types.deadline import Deadline
+from paceline.common.types.errors import InvalidRequest, Overloaded, PacelineError, replaced_model_error
+from paceline.common.types.facts import RequestFact
+from paceline.common.types.messages import NO_TRACE
+from paceline.common.types.requests import Chunk, Completed, Request, Started, StreamEvent
 from paceline.router.chat.turn import ChatTurn
 from paceline.router.event_queue import EventQueue
 from paceline.router.monitors import Monitors
@@ -18,14 +24,8 @@ from paceline.router.sessions import Sessions
 from paceline.router.spans import RequestSpan, RouterSpans
 from paceline.router.tenants.meter import ChoiceMeter, Meter
 from paceline.router.tenants.metering import Metering
-from paceline.runtime.threads.shares import RETRY_AFTER_S, Shares
 from paceline.speculation.prediction import PredictionUsage
 from paceline.telemetry import names
-from paceline.types.deadline import Deadline
-from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, replaced_model_error
-from paceline.types.facts import RequestFact
-from paceline.types.messages import NO_TRACE
-from paceline.types.requests import Chunk, Completed, Request, Started, StreamEvent
 
 MAX_OPENING_PAUSE_S = 0.05
 MAX_SILENT_FIRST_TOKENS = 16

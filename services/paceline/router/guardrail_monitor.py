@@ -9,22 +9,22 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 
-from paceline.config.router import RouterConfig
-from paceline.guardrails.guardrails import GuardrailDecision, Guardrails
-from paceline.guardrails.readings import Reading
-from paceline.guardrails.rules import RuleBook, describe_refusal, read_rules, read_webhook
-from paceline.guardrails.state import SavedRules, state_keys
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.reloader import Reloader
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.facts import RequestFact, RoundFact
+from paceline.common.types.params import SpeculationMode
+from paceline.common.types.requests import EVALUATION
 from paceline.router.rounds.counters import GuardrailStatus
 from paceline.router.shared_state import local_folder
 from paceline.router.state_stores import FolderStore, Store, redis_stores, start_stores
 from paceline.router.webhook import post_alert, webhook_client
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.reloader import Reloader
+from paceline.speculation.guardrails.guardrails import GuardrailDecision, Guardrails
+from paceline.speculation.guardrails.readings import Reading
+from paceline.speculation.guardrails.rules import RuleBook, describe_refusal, read_rules, read_webhook
+from paceline.speculation.guardrails.state import SavedRules, state_keys
 from paceline.speculation.steering import Scope, Steering
-from paceline.types.errors import InvalidRequest
-from paceline.types.facts import RequestFact, RoundFact
-from paceline.types.params import SpeculationMode
-from paceline.types.requests import EVALUATION
 
 log = logging.getLogger(__name__)
 

@@ -4,8 +4,8 @@ import re
 from collections.abc import Iterable, Mapping
 from urllib.parse import unquote
 
-from paceline.types.errors import Unauthenticated
-from paceline.types.messages import NO_TRACE, Trace
+from paceline.common.types.errors import Unauthenticated
+from paceline.common.types.messages import NO_TRACE, Trace
 
 REQUEST_ID_HEADER = "x-request-id"
 _TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(-.*)?")

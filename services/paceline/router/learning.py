@@ -9,18 +9,18 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from paceline.files.completions import CapturedCompletion
-from paceline.guardrails.guardrails import GuardrailDecision
-from paceline.learner_store import traffic
-from paceline.learner_store.folder import LearningFolder
-from paceline.learner_store.state import LearningState
+from paceline.common.files.completions import CapturedCompletion
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.facts import RequestFact, RoundFact
+from paceline.common.types.requests import REPLAY_OF, Completed
+from paceline.common.types.workers import DraftInfo
+from paceline.drafters.versions import traffic
+from paceline.drafters.versions.folder import LearningFolder
+from paceline.drafters.versions.state import LearningState
 from paceline.router.guardrail_monitor import SYNC_TIMEOUT_S, GuardrailMonitor
-from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.speculation.guardrails.guardrails import GuardrailDecision
 from paceline.speculation.steering import ANY
-from paceline.types.errors import InvalidRequest
-from paceline.types.facts import RequestFact, RoundFact
-from paceline.types.requests import REPLAY_OF, Completed
-from paceline.types.workers import DraftInfo
 
 log = logging.getLogger(__name__)
 

@@ -11,20 +11,20 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cache, partial
 from importlib import metadata
 
-from paceline.config.router import VllmNames
-from paceline.redis_client.availability import unavailable_by_use
+from paceline.common.config.router import VllmNames
+from paceline.common.redis_client.availability import unavailable_by_use
+from paceline.common.runtime.rpc.breaker import BreakerState
+from paceline.common.runtime.rpc.status import status_of
+from paceline.common.types.errors import Overloaded
+from paceline.common.types.facts import AheadOutcome, RequestFact, RoundFact
+from paceline.common.types.messages import TokenSource
+from paceline.common.types.requests import Completed
+from paceline.common.types.workers import Side
 from paceline.router.rounds.counters import QueueTotals, WorkerState
 from paceline.router.router import Router
-from paceline.runtime.rpc.breaker import BreakerState
-from paceline.runtime.rpc.status import status_of
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import render, render_vllm
 from paceline.telemetry.registry import MetricRegistry, Scalar, SeriesKey
-from paceline.types.errors import Overloaded
-from paceline.types.facts import AheadOutcome, RequestFact, RoundFact
-from paceline.types.messages import TokenSource
-from paceline.types.requests import Completed
-from paceline.types.workers import Side
 
 log = logging.getLogger(__name__)
 

@@ -2,17 +2,17 @@
 
 from collections.abc import Callable, Collection
 
-from paceline.audit.writer import AuditWriter
-from paceline.config.router import RouterConfig
-from paceline.guardrails.guardrails import GuardrailDecision
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.facts import RequestFact
 from paceline.router.audit import Auditor, config_hash, file_header
+from paceline.router.audit.writer import AuditWriter
 from paceline.router.guardrail_monitor import GuardrailMonitor
 from paceline.router.learning import LearningMonitor
 from paceline.router.rounds.counters import GuardrailStatus, OversightCounters
 from paceline.router.spans import RouterSpans
+from paceline.speculation.guardrails.guardrails import GuardrailDecision
 from paceline.speculation.steering import Steering
 from paceline.text.codec import TextCodec
-from paceline.types.facts import RequestFact
 
 
 class Monitors:

@@ -3,9 +3,9 @@
 import asyncio
 from dataclasses import replace
 
+from paceline.common.types.requests import Chunk, Completed, StreamEvent
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.prediction import PredictionUsage
-from paceline.types.requests import Chunk, Completed, StreamEvent
 
 _REPLAY_BATCH_TOKENS = 32  # of a resumed output, between yields to the event loop
 

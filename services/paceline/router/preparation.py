@@ -9,8 +9,16 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
 
-from paceline.config.router import RouterConfig
-from paceline.placement.ticket import Work
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.threads.offload import offload
+from paceline.common.types.capabilities import IMAGES
+from paceline.common.types.deadline import Deadline
+from paceline.common.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
+from paceline.common.types.images import SourceImage
+from paceline.common.types.messages import Finish
+from paceline.common.types.params import SpeculationMode
+from paceline.common.types.requests import Model, Quota, Request
+from paceline.common.types.workers import VerifierInfo
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.chat.formats import chat_format_of
 from paceline.router.chat.media import media_refusal
@@ -18,6 +26,7 @@ from paceline.router.chat.turn import ChatTurn
 from paceline.router.images.chat import ChatImages, prepare_images
 from paceline.router.images.selection import select_notes
 from paceline.router.images.uploads import ImageUploads
+from paceline.router.placement.ticket import Work
 from paceline.router.resolve import (
     check_prompt_options,
     engine_options,
@@ -33,18 +42,9 @@ from paceline.router.routes.table import RouteTable, Routing
 from paceline.router.sampling_defaults import with_model_defaults
 from paceline.router.tenants.metering import PromptSize
 from paceline.router.validation import check_count
-from paceline.runtime.threads.offload import offload
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
-from paceline.types.capabilities import IMAGES
-from paceline.types.deadline import Deadline
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
-from paceline.types.images import SourceImage
-from paceline.types.messages import Finish
-from paceline.types.params import SpeculationMode
-from paceline.types.requests import Model, Quota, Request
-from paceline.types.workers import VerifierInfo
 
 CHARACTERS_PER_TOKEN = 4  # typical of English; the final charge uses the true count
 MAX_INLINE_CHARACTERS = 8 * INLINE_CHARACTERS  # over all prompts of a batch

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from typing import Literal
 
-from paceline.types.errors import QUOTED_CHARS
-from paceline.types.images import OmittedImage
+from paceline.common.types.errors import QUOTED_CHARS
+from paceline.common.types.images import OmittedImage
 
 WarningCode = Literal[
     "unknown_field", "ignored_option", "omitted_tool", "omitted_content", "clamped", "closed_turn", "not_stored"

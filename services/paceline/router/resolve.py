@@ -7,7 +7,14 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import fields, replace
 from typing import Any
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.capabilities import ANSWER_STOPS, required_options
+from paceline.common.types.errors import Described, InvalidRequest, NotFound, Unavailable, Unsupported, quoted
+from paceline.common.types.messages import HEAD, Finish
+from paceline.common.types.packed_tokens import PackedTokens
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import MAX_CHOICES, SEED_BITS, Model, Request, Resume
+from paceline.common.types.workers import VerifierInfo
 from paceline.router.chat.turn import ChatTurn
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.router.rounds.workers.table import Workers
@@ -15,13 +22,6 @@ from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits, require_text_fits, truncate
 from paceline.text.infill import infill_stop_tokens
 from paceline.text.output_processor import resume as replay_output
-from paceline.types.capabilities import ANSWER_STOPS, required_options
-from paceline.types.errors import Described, InvalidRequest, NotFound, Unavailable, Unsupported, quoted
-from paceline.types.messages import HEAD, Finish
-from paceline.types.packed_tokens import PackedTokens
-from paceline.types.params import SamplingParams
-from paceline.types.requests import MAX_CHOICES, SEED_BITS, Model, Request, Resume
-from paceline.types.workers import VerifierInfo
 
 SESSION_ID_BITS = 96
 MAX_SESSION_ID_CHARS = 128

@@ -13,9 +13,28 @@ from contextlib import aclosing, suppress
 from dataclasses import asdict, replace
 from typing import Any
 
-from paceline.config.router import RouterConfig
-from paceline.placement.fair_queue import FairQueue, Tenant
-from paceline.placement.start import LatencyTargets
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.rpc.trust import Trust
+from paceline.common.runtime.threads.shares import Shares
+from paceline.common.types.errors import (
+    Leaving,
+    NotFound,
+    PacelineError,
+    Unavailable,
+)
+from paceline.common.types.facts import RequestFact
+from paceline.common.types.requests import (
+    EACH_ROUND,
+    UNRESTRICTED,
+    Chunk,
+    Event,
+    Model,
+    Quota,
+    Request,
+    Started,
+    StreamEvent,
+)
+from paceline.common.types.workers import Side
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.audit import content_policy
 from paceline.router.chat.formats import format_status
@@ -25,6 +44,8 @@ from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.images.chat import ChatImages
 from paceline.router.monitors import Monitors
 from paceline.router.pacer import StreamPacer
+from paceline.router.placement.fair_queue import FairQueue, Tenant
+from paceline.router.placement.start import LatencyTargets
 from paceline.router.preparation import Preparation, PreparationContext
 from paceline.router.rounds.actions import RoundObserver
 from paceline.router.rounds.counters import RouterStats, TenantState
@@ -42,22 +63,11 @@ from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.metering import Metering
 from paceline.router.tenants.storage import TenantStorage
 from paceline.router.validation import DEFAULT_CONTEXT_LENGTH
-from paceline.runtime.rpc.trust import Trust
-from paceline.runtime.threads.shares import Shares
 from paceline.speculation.steering import Steering
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import TokenReader
 from paceline.text.pool import TextPool
-from paceline.types.errors import (
-    Leaving,
-    NotFound,
-    PacelineError,
-    Unavailable,
-)
-from paceline.types.facts import RequestFact
-from paceline.types.requests import EACH_ROUND, UNRESTRICTED, Chunk, Event, Model, Quota, Request, Started, StreamEvent
-from paceline.types.workers import Side
 
 CONNECT_TIMEOUT_S = 10.0
 SETTLE_S = 1.0  # how long connect() waits for the other workers once a verifier is up

@@ -3,12 +3,12 @@
 from dataclasses import replace
 from typing import Any
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.requests import Request
+from paceline.common.types.workers import VerifierInfo
 from paceline.text.chat_format import KNOWN_MARKERS
 from paceline.text.codec import TextCodec
 from paceline.text.generation_config import OPERATOR
-from paceline.types.requests import Request
-from paceline.types.workers import VerifierInfo
 
 
 def with_model_defaults(

@@ -3,19 +3,19 @@
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from paceline.placement.ticket import Ticket
+from paceline.common.types.errors import NotFound, PacelineError, StaleLease
+from paceline.common.types.facts import RequestFact
+from paceline.common.types.messages import Finish
+from paceline.common.types.requests import Committed, Delivery, Event, Started
+from paceline.common.types.workers import VerifierInfo
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.event_queue import EventQueue, already_finished
 from paceline.router.monitors import Monitors
 from paceline.router.pacer import StreamPacer
+from paceline.router.placement.ticket import Ticket
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.sessions.session import Session, SessionSpec
 from paceline.text.codec import TextCodec
-from paceline.types.errors import NotFound, PacelineError, StaleLease
-from paceline.types.facts import RequestFact
-from paceline.types.messages import Finish
-from paceline.types.requests import Committed, Delivery, Event, Started
-from paceline.types.workers import VerifierInfo
 
 
 class Sessions:

@@ -4,10 +4,10 @@ import hashlib
 import os
 from pathlib import Path
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.rpc.trust import Trust, read_token
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader.cache_folder import cache_root
-from paceline.runtime.rpc.trust import Trust, read_token
-from paceline.types.errors import InvalidRequest
 
 CARRY_OVER = "carry-over"  # the purpose of a client for ``former_redis_url``
 

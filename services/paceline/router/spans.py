@@ -4,13 +4,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from paceline.common.types.chat import Delta
+from paceline.common.types.images import PromptImage
+from paceline.common.types.messages import NO_TRACE, Trace
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import Completed, Request
 from paceline.router.rounds.actions import RoundObserver
 from paceline.text.output_processor import TokenReader
-from paceline.types.chat import Delta
-from paceline.types.images import PromptImage
-from paceline.types.messages import NO_TRACE, Trace
-from paceline.types.params import SamplingParams
-from paceline.types.requests import Completed, Request
 
 
 class RequestSpan(Protocol):

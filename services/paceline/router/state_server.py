@@ -1,10 +1,10 @@
 """The Redis server in which routers keep their state: ``router.state_redis``."""
 
-from paceline.config.router import RouterConfig
-from paceline.redis_client.address import Address, ServerRejectedError
-from paceline.redis_client.client import DISCOVERY_TIMEOUT_S, RedisClient
-from paceline.redis_client.discovery import ServerInfo, discover, require_no_eviction, run_blocking
-from paceline.types.errors import InvalidRequest
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.address import Address, ServerRejectedError
+from paceline.common.redis_client.client import DISCOVERY_TIMEOUT_S, RedisClient
+from paceline.common.redis_client.discovery import ServerInfo, discover, require_no_eviction, run_blocking
+from paceline.common.types.errors import InvalidRequest
 
 _SETTING = "state_redis"
 

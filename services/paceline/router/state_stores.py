@@ -10,12 +10,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal, Protocol
 
-from paceline.config.router import RouterConfig
-from paceline.redis_client.client import Command, RedisClient
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.client import Command, RedisClient
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.rpc.trust import Trust
 from paceline.router.shared_state import CARRY_OVER, cluster_trusts, former_redis_url
 from paceline.router.state_server import state_client
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.rpc.trust import Trust
 
 log = logging.getLogger(__name__)
 

@@ -3,9 +3,9 @@
 import re
 from collections.abc import Sequence
 
-from paceline.types.errors import Described, InvalidRequest, Unsupported
-from paceline.types.params import MAX_BAD_WORDS, MAX_LOGIT_BIASES, MAX_STOP_STRINGS, MAX_STOP_TOKEN_IDS
-from paceline.types.response_ids import ID_CHARACTERS, MAX_ID_CHARS
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported
+from paceline.common.types.params import MAX_BAD_WORDS, MAX_LOGIT_BIASES, MAX_STOP_STRINGS, MAX_STOP_TOKEN_IDS
+from paceline.common.types.response_ids import ID_CHARACTERS, MAX_ID_CHARS
 
 MAX_ITEMS = {
     "messages": 4096,

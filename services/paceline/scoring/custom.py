@@ -8,8 +8,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import cast
 
+from paceline.common.types.errors import InvalidRequest, quoted, reason_of
 from paceline.scoring.scorers import Scorer
-from paceline.types.errors import InvalidRequest, quoted, reason_of
 
 
 def load_scorer(name: str, option: str = "scorer") -> Scorer:

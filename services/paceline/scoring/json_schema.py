@@ -9,9 +9,9 @@ from referencing import Registry, Resource
 from referencing.exceptions import Unresolvable
 from referencing.jsonschema import DRAFT202012
 
-from paceline.runtime.strict_json import parse_json
+from paceline.common.runtime.strict_json import parse_json
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.scoring.scorers import Scorer
-from paceline.types.errors import Described, InvalidRequest
 
 _CODE_BLOCK = re.compile(r"```(?:json)?(.*)```", re.DOTALL | re.IGNORECASE)
 

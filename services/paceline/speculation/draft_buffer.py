@@ -9,11 +9,19 @@ from itertools import repeat
 from struct import Struct
 from typing import NamedTuple
 
+from paceline.common.types.draft_tree import (
+    FRACTIONS,
+    MAX_PATH_TOKENS,
+    TOKEN_BYTES,
+    DraftTree,
+    Trees,
+    TreeUpdate,
+    find_path,
+)
+from paceline.common.types.messages import NO_PROPOSER, Proposer
+from paceline.common.types.params import MAX_DRAFT_TOKENS
+from paceline.common.types.static_frozen import static_frozen_dataclass
 from paceline.speculation.head import HeadAcceptance
-from paceline.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS, TOKEN_BYTES, DraftTree, Trees, TreeUpdate, find_path
-from paceline.types.messages import NO_PROPOSER, Proposer
-from paceline.types.params import MAX_DRAFT_TOKENS
-from paceline.types.static_frozen import static_frozen_dataclass
 
 _UNPACK = [Struct(f"{length}I").unpack_from for length in range(MAX_PATH_TOKENS + 1)]
 

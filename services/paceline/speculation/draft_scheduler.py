@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paceline.types.draft_tree import FRACTIONS
+from paceline.common.types.draft_tree import FRACTIONS
 
 _FRACTIONS = np.array(FRACTIONS)
 ASSUMED_CONFIDENCE = 0.7  # orders the tokens of fixed-K rounds

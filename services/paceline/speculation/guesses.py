@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
+from paceline.common.types.messages import Proposal
 from paceline.speculation.requests import DraftRequest, Guess
-from paceline.types.messages import Proposal
 
 # The model's gain is estimated before it has run. Running it also tests the guess, and then the better one is sent.
 RIVAL_GAIN_SHARE = 0.7  # of the guess's gain, which the model must be expected to beat

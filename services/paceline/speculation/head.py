@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from operator import mul
 
+from paceline.common.types.moving_average import Ema
+from paceline.common.types.params import MAX_DRAFT_TOKENS
 from paceline.speculation.pricing import FREE
-from paceline.types.moving_average import Ema
-from paceline.types.params import MAX_DRAFT_TOKENS
 
 INITIAL_ACCEPTED = 1.0  # tokens per round
 SESSION_SMOOTHING, SHARED_SMOOTHING = 0.1, 0.01

@@ -10,9 +10,9 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import replace
 
+from paceline.common.types.messages import Proposal
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.speculation.requests import DraftRequest, SessionText
-from paceline.types.messages import Proposal
 
 LEVEL_EDGES = (0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.97)  # between levels of a model's own confidence
 _LEVELS = (0.12, 0.28, 0.43, 0.58, 0.73, 0.86, 0.94, 0.985, 0.7)  # the prior of each; the last is for no confidence

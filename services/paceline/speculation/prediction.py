@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from paceline.types.params import PREDICTION_SEPARATOR
+from paceline.common.types.params import PREDICTION_SEPARATOR
 
 MAX_SUFFIX_TOKENS = 32  # searched for after a mismatch
 ANCHOR_TOKENS = 8  # followed in a row, before a place becomes the anchor

@@ -16,10 +16,10 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from paceline.common.types.messages import VerifierLoad
+from paceline.common.types.moving_average import Ema
 from paceline.speculation.cost import MAX_SLOWDOWN
 from paceline.speculation.requests import DraftRequest, SessionText
-from paceline.types.messages import VerifierLoad
-from paceline.types.moving_average import Ema
 
 PRIOR_ACCEPTANCE = 0.7
 PRIOR_WEIGHT = 16.0  # draft tokens, after which a session's own acceptance counts as much as that of earlier ones

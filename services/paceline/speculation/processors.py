@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Literal
 
-from paceline.types.workers import ComputeResources
+from paceline.common.types.workers import ComputeResources
 
 AheadMode = Literal["auto", "always", "never"]
 

@@ -7,11 +7,11 @@ confidences by position. Both depend on past rounds alone, so they cannot change
 from collections.abc import Sequence
 from dataclasses import replace
 
+from paceline.common.types.messages import Proposal
+from paceline.common.types.moving_average import Ema
 from paceline.speculation.acceptance import AcceptanceTable
 from paceline.speculation.pricing import FREE, Prices
 from paceline.speculation.step_costs import PRICED_POSITIONS, StepCosts
-from paceline.types.messages import Proposal
-from paceline.types.moving_average import Ema
 
 INITIAL_ACCEPTANCE = 0.6
 ROUND_WEIGHT = 0.1

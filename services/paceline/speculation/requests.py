@@ -4,9 +4,9 @@ import math
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from paceline.common.types.messages import Proposal, VerifierLoad
+from paceline.common.types.params import SamplingParams
 from paceline.speculation.pricing import FREE, Prices
-from paceline.types.messages import Proposal, VerifierLoad
-from paceline.types.params import SamplingParams
 
 
 class SessionText(Protocol):

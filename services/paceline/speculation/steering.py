@@ -8,8 +8,8 @@ import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from paceline.types.messages import PREDICTION
-from paceline.types.params import MAX_DRAFT_TOKENS
+from paceline.common.types.messages import PREDICTION
+from paceline.common.types.params import MAX_DRAFT_TOKENS
 
 ANY = "*"
 LOOKUP_MODELS = ("ngram", "continuation")  # the model ids of the lookups within `auto`

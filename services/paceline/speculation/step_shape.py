@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paceline.common.types.moving_average import Ema
+from paceline.common.types.params import MAX_DRAFT_TOKENS
 from paceline.speculation.cost import CostCurve
-from paceline.types.moving_average import Ema
-from paceline.types.params import MAX_DRAFT_TOKENS
 
 EXTRA_WEIGHT = 0.1  # of the latest step
 SLOPE_DECAY = 0.995  # per step

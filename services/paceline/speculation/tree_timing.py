@@ -10,8 +10,8 @@ a tree echoes it, plus the time spent in the draft worker. The two clocks theref
 import math
 from typing import NamedTuple
 
-from paceline.types.draft_tree import Commits
-from paceline.types.moving_average import Ema
+from paceline.common.types.draft_tree import Commits
+from paceline.common.types.moving_average import Ema
 
 DEVIATIONS = 1.0  # allowed beyond the mean round trip: a late tree loses a whole step, an early one a few nodes
 MARGIN_S = 0.0003  # the engine begins a step slightly before the previous one is seen to end

@@ -1,1 +1,1 @@
-"""Prometheus metrics and OpenTelemetry traces, derived from the events in ``types/facts.py``."""
+"""Prometheus metrics and OpenTelemetry traces, derived from the events in ``common/types/facts.py``."""

@@ -12,10 +12,10 @@ import requests
 from opentelemetry.util.re import parse_env_headers
 from paceline_client.proxies import DIRECT
 
-from paceline.config.common import Telemetry
+from paceline.common.config.common import Telemetry
+from paceline.common.types.errors import InvalidRequest
 from paceline.telemetry import sdk
 from paceline.telemetry.environment import Destination
-from paceline.types.errors import InvalidRequest
 
 TIMEOUT_S = 2.0  # unless the environment sets the exporter's timeout
 _EXPORT_METHOD = "/opentelemetry.proto.collector.trace.v1.TraceService/Export"

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Literal
 from urllib.parse import urlsplit
 
-from paceline.config.common import Telemetry
+from paceline.common.config.common import Telemetry
 
 log = logging.getLogger(__name__)
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from paceline.config.common import Telemetry
+from paceline.common.config.common import Telemetry
 from paceline.telemetry.environment import trace_destination
 
 

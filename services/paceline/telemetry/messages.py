@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from paceline.types.requests import Content, MessageBody, Text, ToolResult
+from paceline.common.types.requests import Content, MessageBody, Text, ToolResult
 
 MAX_PARTS = 16
 MAX_MESSAGE_CHARS = 2048  # over all parts, at up to six bytes each: a trace store may reject a span with a long value

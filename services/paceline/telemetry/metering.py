@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from opentelemetry.metrics import Meter, NoOpMeter
 
-from paceline.config.common import Telemetry
+from paceline.common.config.common import Telemetry
 from paceline.telemetry import environment
 from paceline.telemetry.provider import (
     EXPORT_DEADLINE_S,

@@ -19,9 +19,9 @@ from opentelemetry.context import Context
 from opentelemetry.trace import NoOpTracer, Span, SpanKind, Tracer, get_current_span, set_span_in_context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from paceline.config.common import Telemetry
+from paceline.common.config.common import Telemetry
+from paceline.common.types.messages import NO_TRACE, Trace
 from paceline.telemetry import environment, names
-from paceline.types.messages import NO_TRACE, Trace
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.resources import Resource

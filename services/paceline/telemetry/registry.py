@@ -26,8 +26,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.runtime.machine.folders import restore_private_folder
-from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.machine.folders import restore_private_folder
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
 from paceline.telemetry.metrics import METRICS, Kind, Metric
 
 log = logging.getLogger(__name__)

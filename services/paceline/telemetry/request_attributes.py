@@ -7,14 +7,14 @@ from itertools import islice
 
 from opentelemetry.util.types import AnyValue
 
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import Completed, MessageBody, Request, RouteChoice, SamplingRequest
 from paceline.telemetry import names
 from paceline.telemetry.messages import MAX_MESSAGE_CHARS, encode_messages
 from paceline.telemetry.provider import safe_text
 from paceline.telemetry.stretch import AuthorRun, Stretch
 from paceline.telemetry.timeline import Timeline
 from paceline.telemetry.traced_tokens import format_authors
-from paceline.types.params import SamplingParams
-from paceline.types.requests import Completed, MessageBody, Request, RouteChoice, SamplingRequest
 
 INT64_LIMIT = 2**63  # OTLP integers are signed, and a larger value would fail the whole batch
 MAX_AUTHORS = 128

@@ -12,6 +12,13 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Span, SpanKind, Status, StatusCode, set_span_in_context
 from opentelemetry.util.types import AnyValue
 
+from paceline.common.types.chat import Delta, ParsedArguments, ParsedCall
+from paceline.common.types.errors import DeadlineExceeded, Overloaded, PacelineError, Unavailable
+from paceline.common.types.facts import RoundFact
+from paceline.common.types.images import PromptImage
+from paceline.common.types.messages import NO_TRACE, Trace
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import Completed, Request
 from paceline.telemetry import names
 from paceline.telemetry.provider import Tracing, extract, inject, safe_text
 from paceline.telemetry.request_attributes import (
@@ -26,13 +33,6 @@ from paceline.telemetry.round_spans import RoundSpans
 from paceline.telemetry.timeline import Phase, Timeline
 from paceline.telemetry.traced_tokens import Transcriber, stretch_attributes
 from paceline.text.output_processor import TokenReader
-from paceline.types.chat import Delta, ParsedArguments, ParsedCall
-from paceline.types.errors import DeadlineExceeded, Overloaded, PacelineError, Unavailable
-from paceline.types.facts import RoundFact
-from paceline.types.images import PromptImage
-from paceline.types.messages import NO_TRACE, Trace
-from paceline.types.params import SamplingParams
-from paceline.types.requests import Completed, Request
 
 STRETCH_TOKENS = 256
 TEXT_STRETCH_TOKENS = 64  # so that its words fit on a screen

@@ -11,13 +11,13 @@ from opentelemetry.context import Context
 from opentelemetry.trace import SpanKind, Status, StatusCode
 from opentelemetry.util.types import AnyValue
 
+from paceline.common.types.facts import RoundFact
+from paceline.common.types.messages import NO_TRACE, TokenSource
+from paceline.common.types.requests import Committed
 from paceline.telemetry import names
 from paceline.telemetry.provider import MAX_ROUND_TOKENS, Tracing, safe_text
 from paceline.telemetry.stretch import AuthorRun
 from paceline.telemetry.traced_tokens import format_authors
-from paceline.types.facts import RoundFact
-from paceline.types.messages import NO_TRACE, TokenSource
-from paceline.types.requests import Committed
 
 TAIL_ROUNDS = 256  # buffered per unsampled request
 

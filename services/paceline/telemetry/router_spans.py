@@ -6,14 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 from opentelemetry.context import Context
 from opentelemetry.trace import SpanKind
 
+from paceline.common.types.facts import RoundFact
+from paceline.common.types.messages import NO_TRACE, Trace
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import Completed, Request
 from paceline.telemetry import names
 from paceline.telemetry.provider import Tracing
 from paceline.telemetry.request_trace import RequestTrace
 from paceline.text.output_processor import TokenReader
-from paceline.types.facts import RoundFact
-from paceline.types.messages import NO_TRACE, Trace
-from paceline.types.params import SamplingParams
-from paceline.types.requests import Completed, Request
 
 
 class OtelRouterSpans:

@@ -17,12 +17,12 @@ from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
 from opentelemetry.sdk.trace.sampling import ALWAYS_ON, ParentBased, Sampler, SamplingResult, TraceIdRatioBased
 from paceline_client.proxies import DIRECT, is_local_host
 
-from paceline.config.common import Telemetry
-from paceline.runtime import network_settings
-from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.config.common import Telemetry
+from paceline.common.runtime import network_settings
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.types.errors import InvalidRequest
 from paceline.telemetry import names
 from paceline.telemetry.environment import Destination
-from paceline.types.errors import InvalidRequest
 
 log = logging.getLogger(__name__)
 

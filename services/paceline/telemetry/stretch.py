@@ -4,9 +4,9 @@ from functools import cached_property
 from itertools import groupby
 from typing import NamedTuple
 
-from paceline.types.facts import RoundFact
-from paceline.types.messages import TokenSource
-from paceline.types.requests import Committed
+from paceline.common.types.facts import RoundFact
+from paceline.common.types.messages import TokenSource
+from paceline.common.types.requests import Committed
 
 
 class AuthorRun(NamedTuple):

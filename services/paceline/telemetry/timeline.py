@@ -3,9 +3,9 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
+from paceline.common.types.facts import DRAINING, RoundFact, VerifierChange
 from paceline.telemetry import names
 from paceline.telemetry.stretch import Stretch
-from paceline.types.facts import DRAINING, RoundFact, VerifierChange
 
 MIN_WAIT_NS = 20_000_000  # a wait for a step or two explains nothing, so it counts only towards the totals
 _WAITS = frozenset({names.QUEUE, names.VERIFIER_QUEUE, names.CACHE_LOAD, names.DRAFT_WAIT, names.ENCODE_IMAGES})

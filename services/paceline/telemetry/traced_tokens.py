@@ -12,11 +12,11 @@ from functools import lru_cache
 from itertools import accumulate, pairwise, starmap
 from typing import Any
 
+from paceline.common.types.messages import TokenSource
 from paceline.telemetry import names
 from paceline.telemetry.provider import safe_text
 from paceline.telemetry.stretch import AuthorRun, Stretch
 from paceline.text.output_processor import TokenReader
-from paceline.types.messages import TokenSource
 
 MAX_LABEL_CHARS = 64  # of a model's name where it is repeated for each run
 MAX_WORD_CHARS = 32

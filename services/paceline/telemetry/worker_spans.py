@@ -8,9 +8,9 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Link, Span, SpanContext, SpanKind, Status, StatusCode
 from opentelemetry.util.types import AnyValue
 
+from paceline.common.types.facts import DraftPart, DraftRun, StepPart, StepRun
 from paceline.telemetry import names
 from paceline.telemetry.provider import MAX_LINKS, Tracing, extract, is_sampled, safe_text
-from paceline.types.facts import DraftPart, DraftRun, StepPart, StepRun
 
 
 class DraftSpans:

@@ -3,11 +3,11 @@
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import AnswerStops
 from paceline.text.reasoning import MARKERS, Block, ReasoningMarkers, has_tag
 from paceline.text.reasoning_splitter import Kind, Part, ReasoningSplitter
 from paceline.text.stop_strings import NO_TOKEN, StopMatcher
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import AnswerStops
 
 
 def is_for_answer(stop: str, markers: ReasoningMarkers, special: Collection[str], defaults: Collection[str]) -> bool:

@@ -6,6 +6,10 @@ from collections.abc import Mapping
 from functools import lru_cache, partial
 from typing import Any
 
+from paceline.common.types.chat import NO_TEMPLATE
+from paceline.common.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.images import PLACEHOLDER_FILE
+from paceline.common.types.requests import ChatEnding, Content, MessageBody, Text, Toolbox, ToolResult
 from paceline.text.adaptation.adapter import Adapter, Unrenderable
 from paceline.text.adaptation.opening import NO_OPENING, split_opening
 from paceline.text.images.template import render_with_images
@@ -14,10 +18,6 @@ from paceline.text.templates import CompiledTemplate, LimitExceeded
 from paceline.text.tokenizer_config import DEFAULT_TEMPLATE, TOOL_TEMPLATE, chat_templates, short_message
 from paceline.text.tools.formats import JSON, detect_format
 from paceline.text.tools.prompts import Tools
-from paceline.types.chat import NO_TEMPLATE
-from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.images import PLACEHOLDER_FILE
-from paceline.types.requests import ChatEnding, Content, MessageBody, Text, Toolbox, ToolResult
 
 log = logging.getLogger(__name__)
 

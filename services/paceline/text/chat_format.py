@@ -5,12 +5,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+from paceline.common.types.chat import ReasoningEffort
+from paceline.common.types.errors import PacelineError
 from paceline.text.chat import ChatTemplate
 from paceline.text.efforts import known_efforts
 from paceline.text.reasoning import MARKERS, ReasoningMarkers, pieces, thinking_variables
 from paceline.text.tools.formats import FORMATS, JSON, has_unknown_format
-from paceline.types.chat import ReasoningEffort
-from paceline.types.errors import PacelineError
 
 KNOWN_MARKERS = frozenset[str]().union(
     *(entry.tags for entry in MARKERS.values()), *(entry.markers for entry in FORMATS.values())

@@ -10,6 +10,9 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Protocol
 
+from paceline.common.types.chat import Delta, ParsedCall, ParsedReasoning, ParsedText, ReasoningFormat, ToolDelta
+from paceline.common.types.params import AnswerStops
+from paceline.common.types.requests import ToolCall
 from paceline.text.output_processor import TokenReader, make_stop_matcher
 from paceline.text.reasoning import Block, ReasoningMarkers
 from paceline.text.reasoning_grammar import Budget
@@ -18,9 +21,6 @@ from paceline.text.stop_strings import NO_TOKEN
 from paceline.text.tools.formats import FORMATS, JSON
 from paceline.text.tools.parser import ToolCallParser
 from paceline.text.unclosed_calls import UnclosedCalls
-from paceline.types.chat import Delta, ParsedCall, ParsedReasoning, ParsedText, ReasoningFormat, ToolDelta
-from paceline.types.params import AnswerStops
-from paceline.types.requests import ToolCall
 
 _CALL_ID_DIGITS = 24
 

@@ -11,7 +11,10 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
-from paceline.runtime.threads.failure_isolation import panics_as_errors
+from paceline.common.runtime.threads.failure_isolation import panics_as_errors
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import ChatEnding, Toolbox
+from paceline.common.types.vocabulary import VocabularyDigest
 from paceline.text.added_tokens import add_configured_tokens
 from paceline.text.chat import NO_KWARGS, ChatTemplate
 from paceline.text.chat_format import ChatFormat, detect_chat_format
@@ -24,9 +27,6 @@ from paceline.text.token_names import token_names
 from paceline.text.tokenizer_classes import apply_prefix_space
 from paceline.text.tokenizer_config import CONFIG_FILE, malformed_file_error, read_object
 from paceline.text.windows import UNMERGED_CHARACTER, WINDOW_CHARACTERS, encode_in_windows
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import ChatEnding, Toolbox
-from paceline.types.vocabulary import VocabularyDigest
 
 TOKENIZER_FILE = "tokenizer.json"
 _TAIL_CHARACTERS = 256  # hold the tokens with which a chat template begins an answer

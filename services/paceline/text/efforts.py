@@ -3,9 +3,9 @@
 import re
 from collections.abc import Mapping, Sequence
 
+from paceline.common.types.chat import ReasoningEffort
+from paceline.common.types.errors import PacelineError
 from paceline.text.chat import ChatTemplate
-from paceline.types.chat import ReasoningEffort
-from paceline.types.errors import PacelineError
 
 _VARIABLE = "reasoning_effort"
 _LEVELS: tuple[ReasoningEffort, ...] = ("minimal", "low", "medium", "high", "xhigh", "max")

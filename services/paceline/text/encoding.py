@@ -8,19 +8,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 
-from paceline.text.chat import to_template_message
-from paceline.text.codec import TextCodec
-from paceline.text.image_prompt import encode_with_images
-from paceline.text.infill import encode_infill
-from paceline.text.prefill import ReasoningPrefill
-from paceline.text.rewriting import encode_rewritten
-from paceline.text.token_cache import TokenCache
-from paceline.text.tools.formats import FORMATS, JSON
-from paceline.types.chat import CONTEXT_LIMIT
-from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, Described, InvalidRequest
-from paceline.types.images import MARKER, ImageTokens
-from paceline.types.params import MAX_PREDICTION_TOKENS, PREDICTION_SEPARATOR
-from paceline.types.requests import (
+from paceline.common.types.chat import CONTEXT_LIMIT
+from paceline.common.types.errors import CONTEXT_LENGTH_EXCEEDED, Described, InvalidRequest
+from paceline.common.types.images import MARKER, ImageTokens
+from paceline.common.types.params import MAX_PREDICTION_TOKENS, PREDICTION_SEPARATOR
+from paceline.common.types.requests import (
     DEFAULT_PROMPT_OPTIONS,
     Content,
     MessageBody,
@@ -29,6 +21,14 @@ from paceline.types.requests import (
     Toolbox,
     ToolResult,
 )
+from paceline.text.chat import to_template_message
+from paceline.text.codec import TextCodec
+from paceline.text.image_prompt import encode_with_images
+from paceline.text.infill import encode_infill
+from paceline.text.prefill import ReasoningPrefill
+from paceline.text.rewriting import encode_rewritten
+from paceline.text.token_cache import TokenCache
+from paceline.text.tools.formats import FORMATS, JSON
 
 NOT_IN_PROMPT = 2**32 - 1
 COUNTED_EXCESS = 16_384  # tokens beyond a limit that are still counted, so that an error can say how many to remove

@@ -3,10 +3,10 @@
 import re
 from collections.abc import Collection, Mapping
 
+from paceline.common.types.errors import PacelineError
 from paceline.text.chat import ChatTemplate
 from paceline.text.chat_format import detect_chat_format
 from paceline.text.codec import load_tokenizer
-from paceline.types.errors import PacelineError
 
 _ANSWER = "answer7391"
 _FOLLOW_UP = "question7391"

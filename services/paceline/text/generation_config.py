@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SamplingParams
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SamplingParams
 
 GENERATION_FILE = "generation_config.json"
 _OPTIONS = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")  # those that vLLM reads from the file

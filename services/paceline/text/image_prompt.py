@@ -4,8 +4,8 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 
+from paceline.common.types.images import MARKER, ImageTokens
 from paceline.text.codec import TextCodec
-from paceline.types.images import MARKER, ImageTokens
 
 Encode = Callable[[str, int], Sequence[int]]  # takes a text and ``max_tokens``
 

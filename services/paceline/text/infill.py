@@ -3,8 +3,8 @@
 import sys
 from dataclasses import dataclass
 
+from paceline.common.types.errors import Unsupported
 from paceline.text.codec import TextCodec
-from paceline.types.errors import Unsupported
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,8 +5,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from paceline.runtime.strict_json import parse_json
-from paceline.types.params import Grammar, GrammarKind
+from paceline.common.runtime.strict_json import parse_json
+from paceline.common.types.params import Grammar, GrammarKind
 
 ANYTHING = "(?s:.*)"  # a regex
 # A model that may emit arbitrary whitespace can loop on it, and forced tokens are drafted for free.

@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from paceline.runtime.strict_json import parse_json
+from paceline.common.runtime.strict_json import parse_json
 
 MEDIA_FIELDS = {"attachments": "file", "audio": "audio", "files": "file", "images": "image", "videos": "video"}
 """The medium in each field of a message that holds some."""

@@ -13,12 +13,12 @@ from typing import Protocol
 
 from tokenizers import Tokenizer, decoders, pre_tokenizers
 
-from paceline.runtime.threads.failure_isolation import panics_as_errors
+from paceline.common.runtime.threads.failure_isolation import panics_as_errors
+from paceline.common.types.errors import Described, InvalidRequest
+from paceline.common.types.messages import Finish, FinishReason
+from paceline.common.types.params import AnswerStops, SamplingParams
 from paceline.text.answer_stops import AnswerStopMatcher
 from paceline.text.stop_strings import NO_TOKEN, StopMatcher
-from paceline.types.errors import Described, InvalidRequest
-from paceline.types.messages import Finish, FinishReason
-from paceline.types.params import AnswerStops, SamplingParams
 
 # Detokenization works on bytes, because byte-level and byte-fallback tokenizers split characters anywhere. This way a
 # complete character is recognised at once, a literal U+FFFD is an ordinary character, and invalid bytes become U+FFFD

@@ -17,14 +17,14 @@ from functools import lru_cache, partial
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
-from paceline.runtime.programs.interpreter import module_command
-from paceline.runtime.threads.shares import FairExecutor
+from paceline.common.runtime.programs.interpreter import module_command
+from paceline.common.runtime.threads.shares import FairExecutor
+from paceline.common.types.draft_tree import TOKEN_BYTES
+from paceline.common.types.errors import DeadlineExceeded, InvalidRequest, Preformatted, Unavailable, Unsupported
+from paceline.common.types.images import MAX_FILE_PIXELS, Pixels, SourceImage
+from paceline.common.types.packed_tokens import token_view, with_packed
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
-from paceline.types.draft_tree import TOKEN_BYTES
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, Preformatted, Unavailable, Unsupported
-from paceline.types.images import MAX_FILE_PIXELS, Pixels, SourceImage
-from paceline.types.packed_tokens import token_view, with_packed
 
 PROCESSES_PER_TENANT = 2
 MAX_JOBS = 256  # queued or running

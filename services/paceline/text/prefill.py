@@ -3,9 +3,9 @@
 import re
 from dataclasses import dataclass, replace
 
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.text.reasoning import Block, ReasoningMarkers
 from paceline.text.reasoning_splitter import Kind, ReasoningSplitter
-from paceline.types.params import Grammar, GrammarKind
 
 # A string, or whitespace that does not end a number or a constant which the output might otherwise extend.
 _JSON_STRING_OR_SPACE = re.compile(r'("(?:\\.|[^"\\])*+"?)|(?<![\w.+-])[ \t\r\n]++|[ \t\r\n]++(?=[,\]}])', re.DOTALL)

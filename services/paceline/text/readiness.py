@@ -2,8 +2,8 @@
 
 import contextlib
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.text.codec import TextCodec
-from paceline.types.errors import InvalidRequest
 
 _SHORTEST = "a"
 _ORDINARY = "What is the time of the next high water?"

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Protocol
 
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.text.lark import ANYTHING, embed, escape, literal
 from paceline.text.reasoning import Block, ReasoningMarkers, pieces
 from paceline.text.tools.formats import JSON
-from paceline.types.params import Grammar, GrammarKind
 
 CLOSING_SENTENCE = "\n\nI have thought enough, so I will respond now."
 """Ends reasoning that has used its budget. After an end marker in mid-sentence, models go on reasoning."""

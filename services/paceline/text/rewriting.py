@@ -8,7 +8,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Sequence
 
-from paceline.types.params import MAX_REWRITTEN_TOKENS
+from paceline.common.types.params import MAX_REWRITTEN_TOKENS
 
 MAX_CHARACTERS = 4 * MAX_REWRITTEN_TOKENS  # of one text
 # As in the output of cat -n and grep -n, and of agents' own tools for reading files.

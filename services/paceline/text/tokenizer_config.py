@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from paceline.types.errors import InvalidRequest, kind_of
+from paceline.common.types.errors import InvalidRequest, kind_of
 
 CONFIG_FILE = "tokenizer_config.json"
 SPECIAL_TOKENS_FILE = "special_tokens_map.json"

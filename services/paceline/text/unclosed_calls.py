@@ -3,8 +3,8 @@
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from paceline.common.types.chat import ParsedCall, ParsedText, ToolDelta
 from paceline.text.tools.parser import ToolCallParser
-from paceline.types.chat import ParsedCall, ParsedText, ToolDelta
 
 
 class UnclosedCalls:

@@ -13,7 +13,7 @@ from typing import Any
 from tokenizers import Tokenizer
 from tokenizers.models import BPE
 
-from paceline.types.errors import InvalidRequest
+from paceline.common.types.errors import InvalidRequest
 
 WINDOW_CHARACTERS = 32_768
 PASSES = ((WINDOW_CHARACTERS, 1024), (262_144, 65_536))  # a window's size and overlap; the second is seldom needed

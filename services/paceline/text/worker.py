@@ -13,18 +13,18 @@ from collections.abc import Mapping, Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
-from paceline.runtime.machine.heap import release_free_memory
-from paceline.runtime.programs.process import follow_parent
-from paceline.runtime.strict_json import parse_json
+from paceline.common.runtime.machine.heap import release_free_memory
+from paceline.common.runtime.programs.process import follow_parent
+from paceline.common.runtime.strict_json import parse_json
+from paceline.common.types.errors import InvalidRequest, Unsupported, quoted
+from paceline.common.types.images import ImageTokens
+from paceline.common.types.requests import Content, MessageBody, PromptOptions, Toolbox, ToolCall, ToolResult
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode_with_raw_prompt
 from paceline.text.media import separate_media
 from paceline.text.prefill import ReasoningPrefill
 from paceline.text.reasoning import ReasoningMarkers
 from paceline.text.token_cache import TokenCache
-from paceline.types.errors import InvalidRequest, Unsupported, quoted
-from paceline.types.images import ImageTokens
-from paceline.types.requests import Content, MessageBody, PromptOptions, Toolbox, ToolCall, ToolResult
 
 NICENESS = 5  # decoding rounds take priority
 CONTAINER_VALUES = 8

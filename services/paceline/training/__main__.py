@@ -7,12 +7,13 @@ from typing import Any
 import click
 import torch
 
+from paceline.common.files import output_kinds
+from paceline.common.runtime.programs.arguments import Command, ListOption
+from paceline.common.runtime.programs.command import EXIT_INTERRUPTED, Progress, report_error
+from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.runtime.programs.process import on_stop_signals
+from paceline.common.types.errors import InvalidRequest, PacelineError
 from paceline.engine.loader import resolver
-from paceline.files import output_kinds
-from paceline.runtime.programs.arguments import Command, ListOption
-from paceline.runtime.programs.command import EXIT_INTERRUPTED, Progress, report_error
-from paceline.runtime.programs.output_options import OutputPath, check_outputs
-from paceline.runtime.programs.process import on_stop_signals
 from paceline.training import quick as quick_run
 from paceline.training import setup
 from paceline.training.distributed import ProcessGroup
@@ -20,7 +21,6 @@ from paceline.training.progress import TrainingProgress
 from paceline.training.recipe import Recipe
 from paceline.training.state import STATE_FILE
 from paceline.training.trainer import DRAFTER_FOLDER, SAVE_INTERVAL_S, Trainer
-from paceline.types.errors import InvalidRequest, PacelineError
 
 _DEFAULT_MINUTES = 20.0
 _DEFAULTS = Recipe(steps=1)

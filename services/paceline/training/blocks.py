@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from paceline.datasets import Sample
+from paceline.cache.targets import Sample
 from paceline.drafters.hidden.attention import attend_blocks
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.training.target_distributions import TargetDistributions

@@ -11,13 +11,13 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.drafters.hidden.untrained import count_layers
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import InvalidRequest
 
 _MARKOV_STD = 0.1
 _MIN_NEW_TOKEN_COUNT = 2

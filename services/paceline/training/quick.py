@@ -8,11 +8,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.files.outputs import check_output
-from paceline.runtime.programs.command import EXIT_INTERRUPTED, Progress
-from paceline.runtime.programs.interpreter import module_command
+from paceline.common.files.outputs import check_output
+from paceline.common.runtime.programs.command import EXIT_INTERRUPTED, Progress
+from paceline.common.runtime.programs.interpreter import module_command
+from paceline.common.types.errors import PacelineError, Unavailable
 from paceline.training.prompts import DOMAINS, PROMPTS_FOLDER, write_prompts
-from paceline.types.errors import PacelineError, Unavailable
 
 CACHE_FOLDER = "cache"
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from paceline.common.types.errors import Described, InvalidRequest
+from paceline.common.types.format_version import FORMAT_VERSION_KEY, check_format_version
 from paceline.drafters.hidden.shape import DrafterShape
-from paceline.types.errors import Described, InvalidRequest
-from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
 RECIPE_FILE = "recipe.json"
 FORMAT_VERSION = 1

@@ -13,9 +13,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from paceline.datasets import CorruptSample, Sample, TargetCache
-from paceline.runtime.programs.command import Progress
-from paceline.types.errors import Described, InvalidRequest
+from paceline.cache.targets import CorruptSample, Sample, TargetCache
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.types.errors import Described, InvalidRequest
 
 _HELD_OUT_EVERY = 40
 _MAX_REPORTED = 3  # corrupt samples that are logged individually

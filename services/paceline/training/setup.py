@@ -8,7 +8,11 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from paceline.config.common import WEIGHTS
+from paceline.common.config.common import WEIGHTS
+from paceline.common.files.atomic import remove_staged
+from paceline.common.files.output_kinds import TARGET_TABLES
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
@@ -17,9 +21,6 @@ from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.layers.quantisation import RETIRED_DESCRIPTIONS, scheme_of
 from paceline.engine.loader import resolver
 from paceline.engine.loader.identity import fingerprint, is_same_model
-from paceline.files.atomic import remove_staged
-from paceline.files.output_kinds import TARGET_TABLES
-from paceline.runtime.programs.command import Progress
 from paceline.training.distributed import ProcessGroup
 from paceline.training.initialisation import extend_vocabulary, init_drafter
 from paceline.training.precision import compute_dtype
@@ -27,7 +28,6 @@ from paceline.training.recipe import Recipe
 from paceline.training.samples import SampleSet
 from paceline.training.target_distributions import TargetDistributions
 from paceline.training.trainer import DRAFTER_FOLDER, Trainer
-from paceline.types.errors import Described, InvalidRequest
 
 
 @dataclass(frozen=True, slots=True)

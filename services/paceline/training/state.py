@@ -7,9 +7,9 @@ from typing import Any, TextIO
 import torch
 from torch import Tensor
 
-from paceline.files.atomic import replacing
-from paceline.types.errors import InvalidRequest
-from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
+from paceline.common.files.atomic import replacing
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
 STATE_FILE = "state.pt"
 LOG_FILE = "log.jsonl"

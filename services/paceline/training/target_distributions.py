@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
+from paceline.common.files.atomic import PRIVATE_FILE
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.files.atomic import PRIVATE_FILE
 
 _TOP_K = 32
 _CHUNK_ROWS = 128

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.training import state
@@ -22,7 +23,6 @@ from paceline.training.objective import training_loss
 from paceline.training.recipe import Recipe
 from paceline.training.samples import SampleSet, anchor_positions
 from paceline.training.target_distributions import TargetDistributions
-from paceline.types.errors import InvalidRequest
 
 DRAFTER_FOLDER = "drafter"
 SAVE_INTERVAL_S = 120.0

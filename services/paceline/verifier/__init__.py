@@ -5,6 +5,6 @@ Start with ``verifier`` (the sans-I/O core) and ``sessions`` (fencing). ``native
 context features to draft workers, and ``capture`` records hidden states for training.
 """
 
-from paceline.runtime.threads.compute import limit_openmp_spinning
+from paceline.common.runtime.threads.compute import limit_openmp_spinning
 
 limit_openmp_spinning()  # must run before this package's modules import torch

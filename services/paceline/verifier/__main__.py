@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from paceline.config.verifier import VerifierConfig
-from paceline.runtime.programs import command
-from paceline.runtime.worker.lifecycle import run
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.runtime.programs import command
+from paceline.common.runtime.worker.lifecycle import run
 
 DESCRIPTION = "Run a verifier, which checks batches of draft tokens against the target model and commits the output."
 

@@ -6,7 +6,22 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from paceline.config.verifier import DEFAULT_CACHE_BYTES, CacheConfig, VerifierConfig
+from paceline.cache.prefixes.arena import Arena
+from paceline.cache.prefixes.disk_store import DiskStore
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.redis_store import RedisBlockStore, RedisIndex
+from paceline.cache.prefixes.segment_folder import SegmentFolder
+from paceline.cache.prefixes.store import Store
+from paceline.cache.prefixes.tiers import TieredCache, WritePolicy
+from paceline.common.config.verifier import DEFAULT_CACHE_BYTES, CacheConfig, VerifierConfig
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.runtime.programs.process import NOTE, WARNING
+from paceline.common.runtime.rpc.server import MAX_MESSAGE_BYTES
+from paceline.common.types import wire
+from paceline.common.types.capabilities import VLLM
+from paceline.common.types.errors import Described, InvalidRequest, Unavailable, Unsupported
+from paceline.common.types.messages import MAX_CREDIT, PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.drafters.hidden.untrained import write_initial_projector
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.grammar import Grammars, make_grammars
@@ -16,23 +31,8 @@ from paceline.engine.layers.projection import Projector
 from paceline.engine.loader import resolver
 from paceline.engine.loader.identity import is_same_model
 from paceline.engine.loader.tokenizer import end_token_ids, served_files
-from paceline.prefix_cache.arena import Arena
-from paceline.prefix_cache.disk_store import DiskStore
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
-from paceline.prefix_cache.segment_folder import SegmentFolder
-from paceline.prefix_cache.store import Store
-from paceline.prefix_cache.tiers import TieredCache, WritePolicy
-from paceline.redis_client.client import RedisClient
-from paceline.runtime.programs.command import Progress
-from paceline.runtime.programs.process import NOTE, WARNING
-from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
 from paceline.text import codec as text
 from paceline.text.readiness import check_prompts
-from paceline.types import wire
-from paceline.types.capabilities import VLLM
-from paceline.types.errors import Described, InvalidRequest, Unavailable, Unsupported
-from paceline.types.messages import MAX_CREDIT, PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.cache_capacity import CapacityMeter, folder_paths

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.config.verifier import CacheConfig
-from paceline.prefix_cache.record import MEMORY
-from paceline.prefix_cache.segment_folder import METADATA_FILE
-from paceline.redis_client.address import Address
-from paceline.redis_client.discovery import capacity_bytes
-from paceline.types.errors import InvalidRequest
-from paceline.types.workers import TierCapacity
+from paceline.cache.prefixes.record import MEMORY
+from paceline.cache.prefixes.segment_folder import METADATA_FILE
+from paceline.common.config.verifier import CacheConfig
+from paceline.common.redis_client.address import Address
+from paceline.common.redis_client.discovery import capacity_bytes
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.workers import TierCapacity
 
 FIRST_INTERVAL_S = 1.0  # by then, a new folder has its id
 MAX_INTERVAL_S = 60.0  # an operator may change maxmemory, or add a shard

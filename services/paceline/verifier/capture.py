@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from paceline.datasets import Sample
+from paceline.cache.targets import Sample
 from paceline.engine.bits import bf16_bits
 from paceline.engine.interface import (
     Engine,

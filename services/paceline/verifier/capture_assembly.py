@@ -3,11 +3,11 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.config.verifier import VerifierConfig
-from paceline.datasets import CacheSpec
+from paceline.cache.targets import CacheSpec
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.hidden.config import default_layer_ids
 from paceline.engine.interface import Engine, require_layers
-from paceline.types.errors import InvalidRequest
 from paceline.verifier.capture import CapturePolicy, CapturingEngine
 from paceline.verifier.capture_store import CacheRotation, CaptureStore
 

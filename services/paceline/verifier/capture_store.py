@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from paceline.datasets import CacheSpec, Sample, TargetCacheWriter, seal
-from paceline.datasets.layout import MANIFEST_FILE
-from paceline.files.atomic import PRIVATE_FOLDER
-from paceline.files.output_kinds import CACHE_MARKER
-from paceline.types.errors import PacelineError
+from paceline.cache.targets import CacheSpec, Sample, TargetCacheWriter, seal
+from paceline.cache.targets.layout import MANIFEST_FILE
+from paceline.common.files.atomic import PRIVATE_FOLDER
+from paceline.common.files.output_kinds import CACHE_MARKER
+from paceline.common.types.errors import PacelineError
 
 log = logging.getLogger(__name__)
 

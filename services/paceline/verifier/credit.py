@@ -1,6 +1,6 @@
 """A session's permission to decode on without a task for every round (docs/design/protocol.md)."""
 
-from paceline.types.messages import MAX_CREDIT, VerifyTask
+from paceline.common.types.messages import MAX_CREDIT, VerifyTask
 
 
 class Credit:

@@ -3,9 +3,9 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 
-from paceline.runtime.rpc.trust import Connect
-from paceline.runtime.worker.service import Runner
-from paceline.types.messages import SessionOpen, StepReport, VerifyResult
+from paceline.common.runtime.rpc.trust import Connect
+from paceline.common.runtime.worker.service import Runner
+from paceline.common.types.messages import SessionOpen, StepReport, VerifyResult
 from paceline.verifier.feature_sender import FeatureSender
 from paceline.verifier.feeds import FeatureFeeds, FeatureRange
 from paceline.verifier.tiers.connector import KvConnector

@@ -7,10 +7,10 @@ from typing import Any
 
 import grpc
 
-from paceline.runtime.rpc.calls import readable
-from paceline.runtime.rpc.trust import Connect
-from paceline.types.errors import PacelineError
-from paceline.types.wire import from_want, to_chunk
+from paceline.common.runtime.rpc.calls import readable
+from paceline.common.runtime.rpc.trust import Connect
+from paceline.common.types.errors import PacelineError
+from paceline.common.types.wire import from_want, to_chunk
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 from paceline.verifier.feeds import FeatureFeeds, FeatureRange
 

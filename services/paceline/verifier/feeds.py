@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from paceline.common.types.features import FeatureChunk, FeatureWant, Feed
 from paceline.engine.interface import StepPlan
-from paceline.types.features import FeatureChunk, FeatureWant, Feed
 
 CHUNK_BYTES = 256 * 1024
 MAX_QUEUED_OFFERS = 1024  # per draft worker

@@ -4,12 +4,12 @@ import asyncio
 from functools import partial
 from typing import Protocol
 
-from paceline.runtime.threads.shares import RETRY_AFTER_S, FairExecutor
-from paceline.sampling.logits_processors import GrammarState
-from paceline.types.errors import Described, InvalidRequest, Overloaded, Unsupported
-from paceline.types.messages import SessionOpen
-from paceline.types.params import Grammar
-from paceline.types.requests import MAX_CHOICES
+from paceline.common.runtime.threads.shares import RETRY_AFTER_S, FairExecutor
+from paceline.common.types.errors import Described, InvalidRequest, Overloaded, Unsupported
+from paceline.common.types.messages import SessionOpen
+from paceline.common.types.params import Grammar
+from paceline.common.types.requests import MAX_CHOICES
+from paceline.engine.sampling.logits_processors import GrammarState
 
 COMPILE_TIMEOUT_S = 5.0  # half of the router's timeout for Open
 MAX_WAITING = 2 * MAX_CHOICES  # each choice of a request compiles its own matcher

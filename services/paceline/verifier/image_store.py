@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 from cachetools import FIFOCache
 
+from paceline.common.runtime.threads.shares import FairSemaphore
+from paceline.common.types.cache_salt import tenant_of
+from paceline.common.types.errors import Described, InvalidRequest, Overloaded, Unavailable
+from paceline.common.types.images import ImageSupport, ImageTokens, Pixels
+from paceline.common.types.messages import SessionOpen
 from paceline.engine.interface import EngineImages
-from paceline.runtime.threads.shares import FairSemaphore
-from paceline.types.cache_salt import tenant_of
-from paceline.types.errors import Described, InvalidRequest, Overloaded, Unavailable
-from paceline.types.images import ImageSupport, ImageTokens, Pixels
-from paceline.types.messages import SessionOpen
 
 RETRY_FULL_S = 1.0  # a running request has to finish first
 TENANT_SHARE = 7 / 8  # of the budget, for one tenant's sessions unless it has only one; the rest lets another in

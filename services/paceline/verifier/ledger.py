@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from paceline.types.messages import Fence, PrefixDigest, Resync, ResyncReason, SessionOpen, Verdict
+from paceline.common.types.messages import Fence, PrefixDigest, Resync, ResyncReason, SessionOpen, Verdict
 
 
 @dataclass(frozen=True, slots=True)

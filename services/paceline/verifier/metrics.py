@@ -3,14 +3,14 @@
 from functools import cache, partial
 from importlib import metadata
 
-from paceline.prefix_cache.tiers import TieredCache
-from paceline.redis_client.availability import unavailable_by_use
+from paceline.cache.prefixes.tiers import TieredCache
+from paceline.common.redis_client.availability import unavailable_by_use
+from paceline.common.types.capabilities import NATIVE
+from paceline.common.types.facts import StepRun
+from paceline.common.types.workers import PROMPT_SOURCES
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import render
 from paceline.telemetry.registry import MetricRegistry
-from paceline.types.capabilities import NATIVE
-from paceline.types.facts import StepRun
-from paceline.types.workers import PROMPT_SOURCES
 from paceline.verifier.verifier import Verifier
 
 

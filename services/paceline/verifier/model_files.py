@@ -3,12 +3,12 @@
 import os
 from pathlib import Path
 
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.errors import InvalidRequest, Unsupported, quoted
 from paceline.drafters.hidden.loading import read_projector
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.defaults.template_files import load_template
 from paceline.engine.loader.overrides import Overrides
-from paceline.types.errors import InvalidRequest, Unsupported, quoted
 
 
 def read_overrides(config: VerifierConfig) -> Overrides:

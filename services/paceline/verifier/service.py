@@ -7,22 +7,22 @@ from collections.abc import AsyncIterator, Callable, Mapping
 
 import grpc
 
-from paceline.config.verifier import ImagesConfig
+from paceline.cache.prefixes.tiers import TieredCache
+from paceline.common.config.verifier import ImagesConfig
+from paceline.common.runtime.rpc.calls import Context, abort_on_error
+from paceline.common.runtime.rpc.trust import OPEN, Connect
+from paceline.common.runtime.threads.compute import ComputeThread
+from paceline.common.runtime.worker.service import HOUSEKEEPING_S, WorkerService
+from paceline.common.runtime.worker.streams import RouterStream
+from paceline.common.runtime.worker.watchdog import STALL_TIMEOUT_S, Watchdog
+from paceline.common.types import wire
+from paceline.common.types.errors import Described, InvalidRequest, Unavailable
+from paceline.common.types.facts import StepRun
+from paceline.common.types.images import Pixels
+from paceline.common.types.messages import Resync, ResyncReason, SessionOpen
+from paceline.common.types.workers import CacheUsage
 from paceline.engine.interface import Engine
 from paceline.engine.vision.images import NativeImages
-from paceline.prefix_cache.tiers import TieredCache
-from paceline.runtime.rpc.calls import Context, abort_on_error
-from paceline.runtime.rpc.trust import OPEN, Connect
-from paceline.runtime.threads.compute import ComputeThread
-from paceline.runtime.worker.service import HOUSEKEEPING_S, WorkerService
-from paceline.runtime.worker.streams import RouterStream
-from paceline.runtime.worker.watchdog import STALL_TIMEOUT_S, Watchdog
-from paceline.types import wire
-from paceline.types.errors import Described, InvalidRequest, Unavailable
-from paceline.types.facts import StepRun
-from paceline.types.images import Pixels
-from paceline.types.messages import Resync, ResyncReason, SessionOpen
-from paceline.types.workers import CacheUsage
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server

@@ -4,23 +4,23 @@ import uuid
 from dataclasses import replace
 from functools import partial
 
-from paceline.config.verifier import VerifierConfig
+from paceline.cache.prefixes.usage_report import format_capacities, total_capacities
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.runtime.machine.heap import loading
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.runtime.programs.memory_guard import exit_before_oom
+from paceline.common.runtime.programs.process import NOTE
+from paceline.common.runtime.programs.reminders import Reminders
+from paceline.common.runtime.threads.compute import ComputeThread
+from paceline.common.runtime.worker.lifecycle import create_worker_server, load_worker_trust, serve_until_stopped
+from paceline.common.types.workers import Side
 from paceline.discovery.heartbeats import announce
 from paceline.engine.assembly import LoadedEngine
-from paceline.prefix_cache.usage_report import format_capacities, total_capacities
-from paceline.runtime.machine.heap import loading
-from paceline.runtime.machine.ports import Reservation
-from paceline.runtime.programs.command import Progress
-from paceline.runtime.programs.memory_guard import exit_before_oom
-from paceline.runtime.programs.process import NOTE
-from paceline.runtime.programs.reminders import Reminders
-from paceline.runtime.threads.compute import ComputeThread
-from paceline.runtime.worker.lifecycle import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry import metering
 from paceline.telemetry.provider import combine_observers, setup
 from paceline.telemetry.worker_spans import VerifierSpans
 from paceline.text.reuse import reusing_tokenizers
-from paceline.types.workers import Side
 from paceline.verifier.assembly import (
     build_capacity_meter,
     build_grammar_compiler,

@@ -3,15 +3,15 @@
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
-from paceline.engine.interface import EngineInfo
-from paceline.sampling.logits_processors import GrammarState, make_logits_processor
-from paceline.speculation.draft_buffer import DraftBuffer
-from paceline.text.output_processor import Detokenizer, resume
-from paceline.types.errors import InvalidRequest, Overloaded, StaleLease, Unavailable, Unsupported
-from paceline.types.messages import (
+from paceline.common.types.errors import InvalidRequest, Overloaded, StaleLease, Unavailable, Unsupported
+from paceline.common.types.messages import (
     NO_TRACE,
     SessionOpen,
 )
+from paceline.engine.interface import EngineInfo
+from paceline.engine.sampling.logits_processors import GrammarState, make_logits_processor
+from paceline.speculation.draft_buffer import DraftBuffer
+from paceline.text.output_processor import Detokenizer, resume
 from paceline.verifier.sessions import VerifierLimits, VerifierSession
 
 RETRY_FULL_S = 1.0  # a running request has to finish first

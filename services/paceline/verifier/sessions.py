@@ -5,16 +5,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 from itertools import takewhile
 
-from paceline.engine.interface import SliceResult
-from paceline.sampling.acceptance import count_accepted
-from paceline.sampling.logits_processors import LogitsProcessor
-from paceline.sampling.sampler import NO_TOKEN
-from paceline.speculation.draft_buffer import NO_CHAIN, Chain, DraftBuffer
-from paceline.text.output_processor import OutputProcessor
-from paceline.types.draft_tree import FRACTIONS
-from paceline.types.errors import InvalidRequest
-from paceline.types.facts import StepPart
-from paceline.types.messages import (
+from paceline.common.types.draft_tree import FRACTIONS
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.facts import StepPart
+from paceline.common.types.messages import (
     EMPTY_PROPOSAL,
     GRAMMAR,
     Draft,
@@ -31,7 +25,13 @@ from paceline.types.messages import (
     round_trace,
     token_sources,
 )
-from paceline.types.wire.common import EncodedLogprobs, to_logprobs
+from paceline.common.types.wire.common import EncodedLogprobs, to_logprobs
+from paceline.engine.interface import SliceResult
+from paceline.engine.sampling.acceptance import count_accepted
+from paceline.engine.sampling.logits_processors import LogitsProcessor
+from paceline.engine.sampling.sampler import NO_TOKEN
+from paceline.speculation.draft_buffer import NO_CHAIN, Chain, DraftBuffer
+from paceline.text.output_processor import OutputProcessor
 from paceline.v1 import common_pb2
 from paceline.verifier.credit import Credit
 from paceline.verifier.ledger import SessionLedger

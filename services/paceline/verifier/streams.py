@@ -8,14 +8,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from paceline.prefix_cache.tiers import TieredCache
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
-from paceline.runtime.worker.streams import RouterStream, Streams
-from paceline.types import wire
-from paceline.types.errors import Overloaded
-from paceline.types.messages import Resync, ResyncReason, StepReport, VerifyResult
-from paceline.types.workers import CacheTier, CacheUsage
+from paceline.cache.prefixes.tiers import TieredCache
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.rpc.server import MAX_MESSAGE_BYTES
+from paceline.common.runtime.worker.streams import RouterStream, Streams
+from paceline.common.types import wire
+from paceline.common.types.errors import Overloaded
+from paceline.common.types.messages import Resync, ResyncReason, StepReport, VerifyResult
+from paceline.common.types.workers import CacheTier, CacheUsage
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.verifier import Verifier
 

@@ -19,16 +19,10 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from paceline.engine.interface import EngineInfo
-from paceline.runtime.threads.failure_isolation import as_error
-from paceline.sampling.logits_processors import GrammarState
-from paceline.speculation.draft_buffer import NO_CHAIN, Chain, rows_by_lease
-from paceline.speculation.learned_cost import LearnedCostCurve
-from paceline.speculation.tree_timing import DraftRoundTrip
-from paceline.text.output_processor import Detokenizer
-from paceline.types.draft_tree import Trees
-from paceline.types.facts import StepPart, StepRun
-from paceline.types.messages import (
+from paceline.common.runtime.threads.failure_isolation import as_error
+from paceline.common.types.draft_tree import Trees
+from paceline.common.types.facts import StepPart, StepRun
+from paceline.common.types.messages import (
     Fence,
     Resync,
     ResyncReason,
@@ -39,6 +33,12 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
+from paceline.engine.interface import EngineInfo
+from paceline.engine.sampling.logits_processors import GrammarState
+from paceline.speculation.draft_buffer import NO_CHAIN, Chain, rows_by_lease
+from paceline.speculation.learned_cost import LearnedCostCurve
+from paceline.speculation.tree_timing import DraftRoundTrip
+from paceline.text.output_processor import Detokenizer
 from paceline.verifier.feeds import FeatureFeeds
 from paceline.verifier.ledger import Repeat, unknown_session_resync
 from paceline.verifier.session_table import SessionTable

@@ -9,9 +9,9 @@ from typing import NoReturn
 from vllm.engine.arg_utils import EngineArgs
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.layers.projection import Projector
-from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import head
 from paceline.vllm_adapter.registration import VERIFIER_METHOD
 from paceline.vllm_adapter.speculator import speculator_options

@@ -6,7 +6,7 @@ from functools import partial
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.request import Request
 
-from paceline.types.prefix_memo import PrefixMemo
+from paceline.common.types.prefix_memo import PrefixMemo
 
 Hasher = Callable[[Request], list[bytes]]  # returns the block hashes that a request lacks
 

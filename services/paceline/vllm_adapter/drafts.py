@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from itertools import accumulate, takewhile, zip_longest
 from operator import mul
 
+from paceline.common.types.draft_tree import FRACTIONS, SEPARATOR, TOKEN_BYTES
 from paceline.engine.round_engine import ChosenDrafts
 from paceline.engine.round_requests import NO_DRAFTS, NextDrafts, chosen_from
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain
 from paceline.speculation.step_shape import RowOffer
-from paceline.types.draft_tree import FRACTIONS, SEPARATOR, TOKEN_BYTES
 from paceline.vllm_adapter.batch import Entry
 from paceline.vllm_adapter.step_inputs import NO_DRAFT, PlacedDraft
 

@@ -4,12 +4,12 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import MAX_DRAFT_TOKENS
+from paceline.common.types.workers import HeadInfo
 from paceline.engine.loader import resolver
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import MAX_DRAFT_TOKENS
-from paceline.types.workers import HeadInfo
 
 FIELD = "--speculative-config"
 METHODS = ("mtp", "eagle", "eagle3", "dspark", "dflash", "dfly")

@@ -17,10 +17,10 @@ from vllm.multimodal import MULTIMODAL_REGISTRY
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.utils.jsontree import json_iter_leaves
 
+from paceline.common.types.errors import reason_of
+from paceline.common.types.images import TEXT_ONLY, ImageSpan, ImageTokens, Pixels
 from paceline.engine.interface import AddedImage
 from paceline.engine.vision.limits import TURNED_OFF, processor_options
-from paceline.types.errors import reason_of
-from paceline.types.images import TEXT_ONLY, ImageSpan, ImageTokens, Pixels
 
 log = logging.getLogger(__name__)
 

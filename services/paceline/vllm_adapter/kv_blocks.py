@@ -19,16 +19,16 @@ from vllm.v1.engine.core import EngineCore
 from vllm.v1.kv_cache_interface import MambaSpec
 from vllm.v1.request import Request
 
-from paceline.config.verifier import TRANSIT_BYTES
+from paceline.cache.prefixes.blocks import make_layout_digest
+from paceline.common.config.verifier import TRANSIT_BYTES
+from paceline.common.runtime.machine.memory_files import create_memory_file
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.runtime.programs.process import WARNING
+from paceline.common.types.images import ImageSpan
 from paceline.engine.kv_cache.block_cache import CacheDescription
 from paceline.engine.kv_cache.block_layout import Block, BlockLayout, LayerGroup, Part, piece_sizes
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.kv_cache.sizes import block_pages
-from paceline.prefix_cache.blocks import make_layout_digest
-from paceline.runtime.machine.memory_files import create_memory_file
-from paceline.runtime.programs.command import Progress
-from paceline.runtime.programs.process import WARNING
-from paceline.types.images import ImageSpan
 from paceline.vllm_adapter.images import VllmImages
 from paceline.vllm_adapter.page_copies import FAILED, REPORT, BlockPages, Transfer
 from paceline.vllm_adapter.requests import as_prompt, cache_salt

@@ -17,8 +17,12 @@ from vllm.usage.usage_lib import UsageContext
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor import Executor
 
-from paceline.config.verifier import VerifierConfig
-from paceline.config.verifier import VllmConfig as VllmSettings
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VllmConfig as VllmSettings
+from paceline.common.runtime.programs.process import NOTE
+from paceline.common.runtime.threads.shares import FairExecutor
+from paceline.common.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine import numerics, round_probe, round_timing
 from paceline.engine.grammar import make_grammars
 from paceline.engine.hardware import processor
@@ -31,13 +35,9 @@ from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.engine.loader.tokenizer import end_token_ids, served_files
 from paceline.engine.round_engine import NewRequest
 from paceline.engine.round_requests import CompileGrammar
+from paceline.engine.sampling.logits_processors import GrammarState
 from paceline.engine.vision.limits import describe_support
-from paceline.runtime.programs.process import NOTE
-from paceline.runtime.threads.shares import FairExecutor
-from paceline.sampling.logits_processors import GrammarState
 from paceline.speculation.step_shape import StepPrices
-from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
-from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments, head
 from paceline.vllm_adapter.block_hashes import remember_block_hashes
 from paceline.vllm_adapter.engine import VllmEngine

@@ -21,8 +21,8 @@ from vllm.utils.torch_utils import async_tensor_h2d
 from vllm.v1.worker.gpu.input_batch import InputBatch
 from vllm.v1.worker.gpu.sample.logits_processor.interface import LogitsContext, LogitsProcessor, LogitsProcRequestState
 
-from paceline.sampling.device_sampler import NUM_COLUMNS, DeviceSampler
-from paceline.types.params import SuppressedTokens
+from paceline.common.types.params import SuppressedTokens
+from paceline.engine.sampling.device_sampler import NUM_COLUMNS, DeviceSampler
 from paceline.vllm_adapter.step_inputs import OPTIONS_KEY, SUPPRESSED_KEY, RowMask, SamplerOptions
 
 # Top-p alone sorts the whole vocabulary, which takes the most memory.

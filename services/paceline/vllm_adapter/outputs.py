@@ -15,7 +15,7 @@ from paceline.engine.round_engine import (
     OutputDetails,
     StepFeatures,
 )
-from paceline.sampling.sampler import NO_TOKEN, NOT_FINITE
+from paceline.engine.sampling.sampler import NO_TOKEN, NOT_FINITE
 from paceline.speculation.head import DraftRates
 from paceline.speculation.step_shape import StepShape
 from paceline.vllm_adapter.batch import RUNNING, Entry, VllmBatch

@@ -22,7 +22,7 @@ from vllm.distributed.device_communicators.cuda_wrapper import CudaRTLibrary
 from vllm.utils.torch_utils import async_tensor_h2d
 from vllm.v1.kv_cache_interface import group_kernel_blocks
 
-from paceline.prefix_cache.arena import REGION_BYTES
+from paceline.cache.prefixes.arena import REGION_BYTES
 
 log = logging.getLogger(__name__)
 

@@ -2,7 +2,7 @@
 
 import logging
 
-from paceline.types.errors import InvalidRequest
+from paceline.common.types.errors import InvalidRequest
 from paceline.vllm_adapter.release import installed_release, require_supported
 
 log = logging.getLogger(__name__)

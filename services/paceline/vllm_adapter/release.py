@@ -3,7 +3,7 @@
 import os
 from importlib import metadata
 
-from paceline.types.errors import Described, InvalidRequest
+from paceline.common.types.errors import Described, InvalidRequest
 
 SUPPORTED_RELEASES = ("0.35.0", "0.36.0")
 TRIAL_VARIABLE = "PACELINE_TRY_VLLM"  # names one more release, so that `make vllm` can test it

@@ -11,11 +11,11 @@ from vllm.sampling_params import SamplingParams
 from vllm.v1.outputs import LogprobsLists, ModelRunnerOutput
 from vllm.v1.request import Request
 
+from paceline.common.types.messages import TokenLogprobs
+from paceline.common.types.packed_tokens import pack_tokens
 from paceline.engine.interface import EngineInfo, Scores
 from paceline.engine.round_requests import RoundRequest
-from paceline.sampling.logits_processors import LogitsProcessor
-from paceline.types.messages import TokenLogprobs
-from paceline.types.packed_tokens import pack_tokens
+from paceline.engine.sampling.logits_processors import LogitsProcessor
 from paceline.vllm_adapter.step_inputs import OPTIONS_KEY, RowMask, SamplerOptions
 
 

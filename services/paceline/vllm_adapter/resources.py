@@ -3,8 +3,8 @@
 from vllm.config import VllmConfig
 from vllm.platforms import current_platform
 
-from paceline.runtime.machine.resources import available_cpus, local_resources
-from paceline.types.workers import ComputeResources
+from paceline.common.runtime.machine.resources import available_cpus, local_resources
+from paceline.common.types.workers import ComputeResources
 
 
 def vllm_resources(config: VllmConfig) -> ComputeResources:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paceline.types.draft_tree import find_path
+from paceline.common.types.draft_tree import find_path
 
 SUPPRESSED_KEY = "paceline_suppressed_tokens"  # in vLLM's additional_config
 HEAD_DEPTH_KEY = "paceline_head_depth"  # likewise

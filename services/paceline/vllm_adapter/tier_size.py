@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from paceline.config.verifier import DEFAULT_CACHE_BYTES, TRANSIT_BYTES, VerifierConfig
+from paceline.common.config.verifier import DEFAULT_CACHE_BYTES, TRANSIT_BYTES, VerifierConfig
+from paceline.common.runtime.machine.cgroups import ROOT, MemoryLimit, memory_limits, read_counters
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.runtime.programs.process import WARNING
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.engine.interface import EngineInfo
 from paceline.engine.kv_cache.block_layout import BlockLayout
 from paceline.engine.kv_cache.capacity import format_bytes
-from paceline.runtime.machine.cgroups import ROOT, MemoryLimit, memory_limits, read_counters
-from paceline.runtime.programs.command import Progress
-from paceline.runtime.programs.process import WARNING
-from paceline.types.errors import Described, InvalidRequest
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from paceline.types.draft_tree import SEPARATOR, TOKEN_BYTES
+from paceline.common.types.draft_tree import SEPARATOR, TOKEN_BYTES
 from paceline.vllm_adapter import lookups
 from paceline.vllm_adapter.step_inputs import PlacedDraft
 

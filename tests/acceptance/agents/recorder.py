@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
 from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Self
 
-from paceline.redis_client.keyspace import RECORD_PREFIX
-from paceline.redis_client.local_server import LocalRedisServer
+from paceline.common.redis_client.keyspace import RECORD_PREFIX
+from paceline.common.redis_client.local_server import LocalRedisServer
 from redis.asyncio import Redis
 from redis.exceptions import OutOfMemoryError
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from itertools import cycle, pairwise
 from typing import Any
 
+from paceline.common.runtime.rpc.trust import Trust
 from paceline.local.cluster import LocalCluster
-from paceline.runtime.rpc.trust import Trust
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline_client import AsyncClient, GenerateOptions, Speculation

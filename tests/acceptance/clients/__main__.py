@@ -27,14 +27,14 @@ from importlib.metadata import version as own_version
 from pathlib import Path
 
 import httpx
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
 from paceline.engine.fake.engine import NAME as FAKE
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.resolver import resolve
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN, AllowedHosts, load_keys
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
 
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run

@@ -5,8 +5,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from paceline.common.runtime.rpc.trust import Trust
 from paceline.local.cluster import LocalCluster
-from paceline.runtime.rpc.trust import Trust
 from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub

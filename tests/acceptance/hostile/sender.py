@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 import grpc
-from paceline.runtime.rpc.trust import OPEN, Trust
+from paceline.common.runtime.rpc.trust import OPEN, Trust
 
 from bench.lib.progress import Step
 from tests.acceptance.hostile.payloads import (

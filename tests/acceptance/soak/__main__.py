@@ -32,7 +32,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TextIO
 
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VerifierConfig
 
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.progress import log_elapsed

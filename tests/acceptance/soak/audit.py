@@ -5,11 +5,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from paceline.audit.anchors import anchor_folder
-from paceline.audit.chain import list_log_files, parse_line, read_log_lines
-from paceline.audit.reading import read_events
-from paceline.audit.records import hash_tokens
-from paceline.audit.verification import FileVerification, verify
+from paceline.router.audit.anchors import anchor_folder
+from paceline.router.audit.chain import list_log_files, parse_line, read_log_lines
+from paceline.router.audit.reading import read_events
+from paceline.router.audit.records import hash_tokens
+from paceline.router.audit.verification import FileVerification, verify
 
 from tests.acceptance.overload.calls import REQUEST_ID_PREFIX
 from tests.acceptance.soak.cluster import Member

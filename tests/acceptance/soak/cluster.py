@@ -15,8 +15,8 @@ from typing import Any
 from urllib.parse import quote
 
 import aiohttp
+from paceline.common.runtime.programs.process import ReadyLine
 from paceline.local.child import Child, ProcessSpec
-from paceline.runtime.programs.process import ReadyLine
 
 from bench.lib.checkout import RELEASE, checkout_environment
 from bench.lib.machine import ROOT

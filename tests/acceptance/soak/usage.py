@@ -4,8 +4,8 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from paceline.audit.reading import EVERYTHING
-from paceline.audit.usage import UsageCaveats, read_usage
+from paceline.router.audit.reading import EVERYTHING
+from paceline.router.audit.usage import UsageCaveats, read_usage
 from paceline.router.tenants.budgets.ledger import FLUSH_INTERVAL_S
 
 from bench.lib import stats

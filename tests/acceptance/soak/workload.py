@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from paceline.engine.fake.engine import FakeEngine, parse_options
 from paceline.engine.fake.tokenizer import IM_END, IM_START, VOCAB_SIZE
-from paceline.sampling.noise import dense_exponentials
+from paceline.engine.sampling.noise import dense_exponentials
 from paceline_client import Speculation
 
 from tests.acceptance.chaos.workload import SPECULATIONS

@@ -2,16 +2,16 @@
 
 import statistics
 
-from paceline.advisor.measurement.scoring import ngram_drafter
-from paceline.advisor.recording import MAX_DRAFT_TOKENS
-from paceline.advisor.round_model import Deployment, ScoredDrafter
+from paceline.common.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.common.types.requests import Completed, Event
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.interface import Drafter
 from paceline.drafters.kv_cache import RESERVE_TOKENS
 from paceline.drafters.model import STEP_TOKENS, ModelDrafter
+from paceline.evaluation.advisor.measurement.scoring import ngram_drafter
+from paceline.evaluation.advisor.recording import MAX_DRAFT_TOKENS
+from paceline.evaluation.advisor.round_model import Deployment, ScoredDrafter
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.types.requests import Completed, Event
 
 from bench.round_simulator.cluster import VirtualCluster
 from bench.round_simulator.events import StepClock

@@ -8,8 +8,8 @@ import subprocess
 from pathlib import Path
 from typing import get_args
 
-from paceline.advisor.advice import DrafterOption, Method, Recommendation, Target
-from paceline.advisor.emit import Emitted, emit
+from paceline.evaluation.advisor.advice import DrafterOption, Method, Recommendation, Target
+from paceline.evaluation.advisor.emit import Emitted, emit
 
 K = 3
 METHODS: tuple[Method, ...] = get_args(Method)

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from paceline.advisor.advice import (
+from paceline.evaluation.advisor.advice import (
     Action,
     Advice,
     CandidatePrediction,

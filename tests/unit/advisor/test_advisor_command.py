@@ -5,15 +5,15 @@ from dataclasses import replace
 
 import pytest
 import yaml
-from paceline.advisor.__main__ import main
-from paceline.advisor.gpu_costs import GpuReport, estimate_step_times
-from paceline.advisor.inputs import prepare_job
-from paceline.advisor.options import command
-from paceline.advisor.progress import RunProgress
-from paceline.advisor.run import advise
-from paceline.advisor.store import open_store
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.footprint import Footprint
+from paceline.evaluation.advisor.__main__ import main
+from paceline.evaluation.advisor.gpu_costs import GpuReport, estimate_step_times
+from paceline.evaluation.advisor.inputs import prepare_job
+from paceline.evaluation.advisor.options import command
+from paceline.evaluation.advisor.progress import RunProgress
+from paceline.evaluation.advisor.run import advise
+from paceline.evaluation.advisor.store import open_store
 from paceline.local.gpu.cards import CARDS
 
 from tests.unit.router.routes.kit import complete, router, verifiers

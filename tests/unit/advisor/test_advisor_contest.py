@@ -7,13 +7,13 @@ import time
 from dataclasses import replace
 
 import pytest
-from paceline.advisor.advice import DrafterOption, TrainingPlan
-from paceline.advisor.confirmation import finalists
-from paceline.advisor.contest import PLAIN, Contest
-from paceline.advisor.recommendation import Constraints, fitting_options, recommend
-from paceline.advisor.report.terminal import render_text
-from paceline.runtime.machine.other_programs import OtherPrograms
-from paceline.runtime.machine.resources import available_cpus
+from paceline.common.runtime.machine.other_programs import OtherPrograms
+from paceline.common.runtime.machine.resources import available_cpus
+from paceline.evaluation.advisor.advice import DrafterOption, TrainingPlan
+from paceline.evaluation.advisor.confirmation import finalists
+from paceline.evaluation.advisor.contest import PLAIN, Contest
+from paceline.evaluation.advisor.recommendation import Constraints, fitting_options, recommend
+from paceline.evaluation.advisor.report.terminal import render_text
 
 from tests.unit.advisor.sample_advice import sample_advice
 from tests.unit.advisor.test_advisor_decisions import LARGE, NGRAM, SMALL, TARGET, prediction
@@ -83,7 +83,7 @@ def test_lookups_and_up_to_three_models_that_could_be_the_best_are_run():
 
 def test_a_program_that_is_not_a_descendant_takes_from_the_free_cpus():
     measure = (
-        "import time; from paceline.runtime.machine.other_programs import OtherPrograms\n"
+        "import time; from paceline.common.runtime.machine.other_programs import OtherPrograms\n"
         "others = OtherPrograms(); print(flush=True); input(); print(others.free_cpus())"
     )
     with subprocess.Popen([sys.executable, "-c", measure], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:

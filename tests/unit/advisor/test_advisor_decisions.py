@@ -7,7 +7,9 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from paceline.advisor.advice import (
+from paceline.cli.serving import serve
+from paceline.common.types.params import SamplingParams
+from paceline.evaluation.advisor.advice import (
     CandidatePrediction,
     Capacity,
     DrafterOption,
@@ -16,19 +18,17 @@ from paceline.advisor.advice import (
     Target,
     TrainingPlan,
 )
-from paceline.advisor.gpu_alternatives import GpuAlternatives
-from paceline.advisor.prediction import estimate_gain
-from paceline.advisor.recommendation import Constraints, recommend, settings_for
-from paceline.advisor.recording import Exchange
-from paceline.advisor.report.content import recommendation_facts
-from paceline.advisor.workload import stratified_sample
-from paceline.cli.serving import serve
+from paceline.evaluation.advisor.gpu_alternatives import GpuAlternatives
+from paceline.evaluation.advisor.prediction import estimate_gain
+from paceline.evaluation.advisor.recommendation import Constraints, recommend, settings_for
+from paceline.evaluation.advisor.recording import Exchange
+from paceline.evaluation.advisor.report.content import recommendation_facts
+from paceline.evaluation.advisor.workload import stratified_sample
 from paceline.local.gpu.cards import CARDS
 from paceline.local.gpu.step_time import GpuModel
 from paceline.local.vllm_launch import head_model
 from paceline.training import __main__ as train
 from paceline.training.capture import options as capture
-from paceline.types.params import SamplingParams
 
 from bench.vllm_engine.steps.models import LLAMA_1B, LLAMA_70B, QWEN3_8B
 from tests.unit.advisor.sample_advice import sample_advice

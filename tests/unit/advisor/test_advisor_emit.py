@@ -9,14 +9,14 @@ from pathlib import Path
 import click
 import pytest
 import yaml
-from paceline.advisor.advice import DrafterOption, Method, Target
-from paceline.advisor.emit import SYSTEMS, up_command
 from paceline.cli.serving import serve
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.selection import auto_model, draft_weights, drafter_names
 from paceline.engine.loader.resolver import DEMO_REPOSITORY, DEMO_REVISION
+from paceline.evaluation.advisor.advice import DrafterOption, Method, Target
+from paceline.evaluation.advisor.emit import SYSTEMS, up_command
 from paceline.local.auto_draft import is_choice_open
 from paceline.local.spec import SHIPPED, ClusterSpec, Configurations
-from paceline.types.errors import InvalidRequest
 
 from tests.unit.advisor.emit_kit import (
     AWKWARD,
@@ -232,5 +232,5 @@ def test_an_unknown_system_is_refused() -> None:
 
 
 def test_torch_is_not_imported() -> None:
-    modules = "paceline.local.catalogue, paceline.advisor.emit, paceline.local.gpu.cards"
+    modules = "paceline.local.catalogue, paceline.evaluation.advisor.emit, paceline.local.gpu.cards"
     subprocess.run([sys.executable, "-c", f"import sys, {modules}; assert 'torch' not in sys.modules"], check=True)

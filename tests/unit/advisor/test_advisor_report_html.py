@@ -4,9 +4,9 @@ import re
 from dataclasses import replace
 
 import pytest
-from paceline.advisor.advice import DrafterOption, Estimate, SkippedCandidate
-from paceline.advisor.report.html import render_html
-from paceline.advisor.report.plots import plots
+from paceline.evaluation.advisor.advice import DrafterOption, Estimate, SkippedCandidate
+from paceline.evaluation.advisor.report.html import render_html
+from paceline.evaluation.advisor.report.plots import plots
 
 from tests.unit.advisor.sample_advice import SAMPLES, SOURCE, sample_advice
 

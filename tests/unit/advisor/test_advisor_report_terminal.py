@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from paceline.advisor.report.terminal import WIDTH, render_text
+from paceline.evaluation.advisor.report.terminal import WIDTH, render_text
 
 from tests.unit.advisor.sample_advice import COMMAND, HOSTILE_SHOWN, NAMES, SAMPLES, SOURCE, sample_advice
 

@@ -5,22 +5,22 @@ import random
 from dataclasses import replace
 
 import pytest
-from paceline.advisor.advice import DrafterOption
-from paceline.advisor.measurement.generation import generate
-from paceline.advisor.measurement.scoring import ngram_drafter, score_block_drafter, score_draft_model
-from paceline.advisor.measurement.timing import time_target
-from paceline.advisor.prediction import MEASURED_COST_ERROR, Predictor
-from paceline.advisor.recording import Exchange, Prediction, Recording
-from paceline.advisor.round_model import Deployment, FixedLengthModel, ScoredDrafter
-from paceline.advisor.run import note_noise
-from paceline.advisor.step_times import Overheads, StepTimes
+from paceline.common.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.common.types.requests import Committed, Completed
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.loader.footprint import Footprint
+from paceline.evaluation.advisor.advice import DrafterOption
+from paceline.evaluation.advisor.measurement.generation import generate
+from paceline.evaluation.advisor.measurement.scoring import ngram_drafter, score_block_drafter, score_draft_model
+from paceline.evaluation.advisor.measurement.timing import time_target
+from paceline.evaluation.advisor.prediction import MEASURED_COST_ERROR, Predictor
+from paceline.evaluation.advisor.recording import Exchange, Prediction, Recording
+from paceline.evaluation.advisor.round_model import Deployment, FixedLengthModel, ScoredDrafter
+from paceline.evaluation.advisor.run import note_noise
+from paceline.evaluation.advisor.step_times import Overheads, StepTimes
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.types.requests import Committed, Completed
 
 from bench.round_simulator.cluster import VirtualCluster
 from bench.round_simulator.events import Device, EventScheduler, StepClock

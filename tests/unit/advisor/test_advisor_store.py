@@ -2,7 +2,7 @@
 
 import stat
 
-from paceline.advisor.store import RETENTION_S, open_store
+from paceline.evaluation.advisor.store import RETENTION_S, open_store
 
 
 def test_an_entry_is_private_and_lasts_a_week(tmp_path):

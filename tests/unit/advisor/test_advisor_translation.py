@@ -4,15 +4,15 @@ import json
 
 import pytest
 import torch
-from paceline.advisor.__main__ import main
-from paceline.advisor.advice import Target
-from paceline.advisor.candidates import ModelFiles, suggested_candidates
-from paceline.advisor.gpu_costs import GpuReport
-from paceline.advisor.measurement.scoring import steps_per_target_token
-from paceline.advisor.recording import Exchange
+from paceline.common.types.params import SamplingParams
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.types.params import SamplingParams
+from paceline.evaluation.advisor.__main__ import main
+from paceline.evaluation.advisor.advice import Target
+from paceline.evaluation.advisor.candidates import ModelFiles, suggested_candidates
+from paceline.evaluation.advisor.gpu_costs import GpuReport
+from paceline.evaluation.advisor.measurement.scoring import steps_per_target_token
+from paceline.evaluation.advisor.recording import Exchange
 from transformers import LlamaConfig
 
 from tests.congruence.engine_tiny import tiny_model

@@ -6,7 +6,7 @@ from typing import Any
 
 import httpx
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
 from paceline.router.http.event_stream import COMMENT
 from paceline_client import UnavailableError
 

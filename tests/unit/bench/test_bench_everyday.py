@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 import httpx
 import pytest
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
 
 from bench.everyday.client import Endpoint, Sample
 from bench.everyday.collector import Collector

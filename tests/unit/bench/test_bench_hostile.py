@@ -8,13 +8,13 @@ from unittest.mock import AsyncMock
 
 import pytest
 from google.protobuf import descriptor_pool
+from paceline.common.runtime.http.errors import dump, error_body
+from paceline.common.runtime.programs import command
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.rpc import calls
+from paceline.common.types.errors import InvalidRequest, Unavailable
+from paceline.common.types.messages import StepReport, VerifyResult
 from paceline.router import __main__ as router_main
-from paceline.runtime.http.errors import dump, error_body
-from paceline.runtime.programs import command
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.rpc import calls
-from paceline.types.errors import InvalidRequest, Unavailable
-from paceline.types.messages import StepReport, VerifyResult
 from paceline.v1 import common_pb2 as common
 from pydantic import BaseModel, ConfigDict, FiniteFloat
 
@@ -155,7 +155,7 @@ async def test_an_internal_error_in_a_grpc_handler_is_found_in_the_log(monitor) 
 
 def test_a_traceback_is_found_whatever_its_message_and_exception_class(monitor) -> None:
     RateLimitedLogger(logging.getLogger("paceline.test"))("step failed", cause=raised(Unavailable("no worker")))
-    assert monitor.logged_errors() == {"paceline.types.errors.Unavailable: no worker": 1}
+    assert monitor.logged_errors() == {"paceline.common.types.errors.Unavailable: no worker": 1}
 
 
 def test_rejections_and_warnings_are_not_internal_errors(monitor) -> None:

@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
-from paceline.advisor.step_times import Overheads, StepTimes
+from paceline.common.types.params import SamplingParams, SpeculationParams
+from paceline.common.types.requests import Committed
+from paceline.evaluation.advisor.step_times import Overheads, StepTimes
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.types.params import SamplingParams, SpeculationParams
-from paceline.types.requests import Committed
 
 from bench.round_simulator.cluster import VirtualCluster
 from bench.round_simulator.events import Device, EventScheduler, StepClock

@@ -7,7 +7,7 @@ from contextlib import nullcontext
 
 import httpx
 import pytest
-from paceline.types.errors import Unavailable
+from paceline.common.types.errors import Unavailable
 
 from bench.native_peers import documents
 from bench.native_peers.llama_cpp import programs

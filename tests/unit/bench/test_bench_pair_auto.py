@@ -3,12 +3,12 @@
 from pathlib import Path
 
 import pytest
-from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.params import SamplingParams
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Slice, StepPlan
 from paceline.telemetry import names
-from paceline.types.params import SamplingParams
 
 from bench.lib import report
 from bench.lib.arguments import PROMPTS, prompts

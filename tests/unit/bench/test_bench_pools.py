@@ -4,7 +4,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from paceline.advisor.recording import Prediction
+from paceline.evaluation.advisor.recording import Prediction
 
 from bench.round_simulator.services import FREE_SERVICES
 from bench.speculation.pools import in_engine

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from paceline.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.params import SpeculationMode, SpeculationParams
 
 from bench.speculation.replay.engine import NETWORK_S, TARGET_CURVE
 from bench.speculation.replay.recording import Position

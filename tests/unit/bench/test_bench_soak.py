@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import psutil
 import pytest
-from paceline.runtime.programs.process import ReadyLine
+from paceline.common.runtime.programs.process import ReadyLine
 
 from bench.lib import limits
 from bench.lib.checkout import checkout_environment
@@ -94,7 +94,7 @@ def test_the_upgrade_is_in_the_first_half_and_every_other_fault_in_both():
 
 GROWING = """
 import gc, os, sys
-from paceline.placement.affinity import Affinity
+from paceline.router.placement.affinity import Affinity
 
 gc.disable()
 table, leak = Affinity(), []

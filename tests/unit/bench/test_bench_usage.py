@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 import pytest
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VerifierConfig
 
 from bench.lib.replay import step_plans
 from bench.lib.usage import CpuTime, Usage, usage

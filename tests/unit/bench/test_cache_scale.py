@@ -5,9 +5,9 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 
 import pytest
-from paceline.datasets import TargetCache, TargetCacheWriter, seal
-from paceline.prefix_cache.redis_store import RedisIndex
-from paceline.prefix_cache.segment_folder import METADATA_FILE, SegmentFolder
+from paceline.cache.prefixes.redis_store import RedisIndex
+from paceline.cache.prefixes.segment_folder import METADATA_FILE, SegmentFolder
+from paceline.cache.targets import TargetCache, TargetCacheWriter, seal
 
 from bench.cache.scale.fill_folder import fill_folder, make_record
 from bench.cache.scale.fill_index import FIRST_NUMBER, fill_index, location_of

@@ -2,8 +2,8 @@
 
 import pytest
 import torch
-from paceline.sampling.sampler import Row, sample
-from paceline.types.params import SamplingParams
+from paceline.common.types.params import SamplingParams
+from paceline.engine.sampling.sampler import Row, sample
 
 from bench.vllm_engine.rounding import shortfall
 

@@ -4,7 +4,7 @@ import json
 
 from openai.lib.streaming.chat import ChatCompletionStreamState
 from openai.types.chat import ChatCompletionChunk
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
 from paceline.router.http.responses.conversations import Conversations
 from paceline.router.http.responses.endpoint import responses_endpoint
 

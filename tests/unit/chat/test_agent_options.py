@@ -4,6 +4,7 @@ import json
 
 import httpx
 import pytest
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.http.app import http_app
 from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS
 from paceline.router.http.requests import parse_chat
@@ -11,7 +12,6 @@ from paceline.router.metrics import RouterMetrics
 from paceline.router.request_warnings import MAX_WARNINGS_PER_CODE
 from paceline.router.tenants.auth import OPEN
 from paceline.telemetry.registry import MetricRegistry
-from paceline.types.errors import InvalidRequest
 
 from tests.scripted_model import Script, scripted_cluster, tokenizer_files
 from tests.unit.chat.kit import ASK, RESPONSES, THOUGHT, chat, events, warnings_of

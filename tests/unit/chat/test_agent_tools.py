@@ -5,11 +5,11 @@ import json
 import pytest
 from openai.types.chat import ChatCompletion
 from openai.types.responses import Response, ResponseStreamEvent
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.router.http.anthropic.request import parse_count_request
 from paceline.router.http.body import MAX_BODY_BYTES
 from paceline.router.http.requests import parse_chat
 from paceline.router.http.responses.request import parse_response
-from paceline.types.errors import InvalidRequest, Unsupported
 from pydantic import TypeAdapter
 
 from tests.scripted_model import Script, scripted_cluster

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
 from paceline.router.tenants.auth import load_keys
 from paceline.text.reasoning_grammar import CLOSING_SENTENCE
 

@@ -3,12 +3,12 @@
 import json
 
 import pytest
+from paceline.common.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.requests import MessageBody, ToolCall, ToolResult
 from paceline.router.http.requests import parse_chat
 from paceline.router.http.responses.request import parse_response
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
-from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.requests import MessageBody, ToolCall, ToolResult
 
 from tests.scripted_model import CONTEXT_LENGTH, Script, scripted_cluster, tokenizer_files
 from tests.unit.chat.kit import ASK, chat, refusal, tool

@@ -4,9 +4,9 @@ import re
 from pathlib import Path
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS
 from paceline.router.http.foreign_fields import FOREIGN_FIELDS
-from paceline.types.errors import InvalidRequest
 
 from tests.scripted_model import Script, scripted_cluster
 from tests.unit.chat.kit import ASK, RESPONSES, refusal, warnings_of

@@ -9,10 +9,7 @@ from openai.lib.streaming.chat import ChatCompletionStreamState
 from openai.lib.streaming.responses import ResponseStreamState
 from openai.types.chat import ChatCompletionChunk
 from openai.types.responses import ResponseStreamEvent
-from paceline.router.http.app import http_app
-from paceline.router.http.event_stream import COMMENT, EventStream
-from paceline.router.tenants.auth import OPEN
-from paceline.types.errors import (
+from paceline.common.types.errors import (
     CONTEXT_LENGTH_EXCEEDED,
     BudgetExceeded,
     DeadlineExceeded,
@@ -20,7 +17,10 @@ from paceline.types.errors import (
     Leaving,
     Overloaded,
 )
-from paceline.types.requests import Completed
+from paceline.common.types.requests import Completed
+from paceline.router.http.app import http_app
+from paceline.router.http.event_stream import COMMENT, EventStream
+from paceline.router.tenants.auth import OPEN
 from pydantic import TypeAdapter
 
 from tests.unit.chat.kit import ASK

@@ -1,9 +1,9 @@
 """A field of a message or part that changes what the model reads is honoured or refused."""
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import MessageBody
 from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import MessageBody
 
 from tests.unit.chat.kit import ASK, RESPONSES
 from tests.unit.chat.test_earlier_media import ANSWER, MESSAGES, TOOL_LOOPS

@@ -5,7 +5,7 @@ from typing import get_args
 
 import pytest
 from openai.types.responses import ResponseStreamEvent
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.router.chat.turn import EFFORT_BUDGETS
 from paceline.text.reasoning import MARKERS

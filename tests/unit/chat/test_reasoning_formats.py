@@ -4,13 +4,13 @@ import json
 
 import pytest
 from paceline.cli.operations.status import chat_format_lines
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.chat import ParsedReasoning, ParsedText
 from paceline.text.chat_format import KNOWN_MARKERS, ChatFormat
 from paceline.text.chat_output import ChatOutputParser, OutputSpec
 from paceline.text.codec import TextCodec
 from paceline.text.reasoning import MARKERS, Block
 from paceline.text.reasoning_grammar import CLOSING_SENTENCE
-from paceline.types.chat import ParsedReasoning, ParsedText
 from pydantic import ValidationError
 
 from tests.scripted_model import MODEL_ID, TEMPLATE, Script, scripted_cluster, tokenizer_files

@@ -4,6 +4,8 @@ import random
 from functools import cache
 
 import pytest
+from paceline.common.types.chat import ParsedReasoning, ParsedText
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.engine.fake.tokenizer import IM_END
 from paceline.engine.grammar import make_grammars
 from paceline.text.chat_format import ChatFormat
@@ -11,8 +13,6 @@ from paceline.text.chat_output import ChatOutputParser, OutputSpec
 from paceline.text.codec import TextCodec
 from paceline.text.reasoning import MARKERS, Block
 from paceline.text.reasoning_grammar import CLOSING_SENTENCE, Budget, OutputGrammar
-from paceline.types.chat import ParsedReasoning, ParsedText
-from paceline.types.params import Grammar, GrammarKind
 
 from tests.scripted_model import tokenizer_files
 

@@ -7,9 +7,9 @@ from typing import Literal
 
 import grpc
 import pytest
-from paceline.audit.chain import list_log_files, parse_line, read_log_lines
-from paceline.config.common import Telemetry
-from paceline.config.router import AuditConfig
+from paceline.common.config.common import Telemetry
+from paceline.common.config.router import AuditConfig
+from paceline.router.audit.chain import list_log_files, parse_line, read_log_lines
 from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.v1 import generation_pb2, generation_pb2_grpc

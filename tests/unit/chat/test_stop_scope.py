@@ -6,16 +6,16 @@ from dataclasses import replace
 
 import pytest
 from paceline.cli.provenance.replay import replay
+from paceline.common.types.chat import ChatOptions, ParsedReasoning, ParsedText
+from paceline.common.types.messages import TokenSource, Verdict
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import Chunk, Committed, Request, SamplingRequest
 from paceline.router.chat.turn import ChatTurn
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.text.answer_stops import is_for_answer
 from paceline.text.chat_format import ChatFormat
 from paceline.text.output_processor import resume
 from paceline.text.reasoning import MARKERS
-from paceline.types.chat import ChatOptions, ParsedReasoning, ParsedText
-from paceline.types.messages import TokenSource, Verdict
-from paceline.types.params import SamplingParams
-from paceline.types.requests import Chunk, Committed, Request, SamplingRequest
 from paceline_client import Client
 
 from tests.acceptance.output_fuzz import codecs

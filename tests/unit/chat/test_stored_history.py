@@ -1,8 +1,8 @@
 """The conversation that stored responses make up has each item once, and a continued message as one turn."""
 
 import pytest
+from paceline.common.types.requests import MessageBody
 from paceline.router.http.responses.request import parse_response
-from paceline.types.requests import MessageBody
 
 from tests.scripted_model import Script, scripted_cluster
 from tests.unit.chat.kit import ASK, CALL, THOUGHT

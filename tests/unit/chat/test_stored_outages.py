@@ -4,10 +4,10 @@ import asyncio
 from contextlib import asynccontextmanager, suppress
 
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import NotFound, Unavailable
 from paceline.router.http.responses.conversations import Conversations, Recalled
 from paceline.router.request_warnings import Warnings
-from paceline.types.errors import NotFound, Unavailable
 from redis.asyncio import Redis
 from redis.exceptions import ConnectionError as RedisConnectionError
 

@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
+from paceline.common.types.response_ids import possible_request_ids
 from paceline.router.tenants.auth import Caller, Keys, _digest
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
-from paceline.types.response_ids import possible_request_ids
 
 from tests.http_clients import plain_http_client
 from tests.redis_servers import state_server

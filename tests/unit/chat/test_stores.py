@@ -6,7 +6,8 @@ import random
 from contextlib import asynccontextmanager
 
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import NotFound, Unavailable
 from paceline.router.http.responses.conversations import Conversations, Recalled
 from paceline.router.http.storage.memory import MemoryStore
 from paceline.router.http.storage.packing import Packed, unpack
@@ -14,7 +15,6 @@ from paceline.router.http.storage.redis import RedisStore
 from paceline.router.http.storage.store import ALL_LINKS, Space, entry_name
 from paceline.router.request_warnings import Warnings
 from paceline.router.tenants.auth import Caller
-from paceline.types.errors import NotFound, Unavailable
 from redis.asyncio import Redis
 
 from bench.lib.ports import free_endpoints

@@ -3,8 +3,8 @@
 import json
 
 import pytest
+from paceline.common.types.requests import Toolbox
 from paceline.text.adaptation.results import NO_RESULT
-from paceline.types.requests import Toolbox
 from paceline_client import Message, ToolCall
 
 from tests.scripted_model import Script, scripted_cluster

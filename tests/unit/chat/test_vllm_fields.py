@@ -1,7 +1,7 @@
 """vLLM's prompt, output and cache fields, through every API, on real workers with a scripted model."""
 
 import pytest
-from paceline.config.router import AuditConfig
+from paceline.common.config.router import AuditConfig
 from paceline.engine.fake.tokenizer import IM_END, IM_START
 from paceline.text.codec import TextCodec
 from paceline_client import AsyncClient, InvalidRequestError, Speculation

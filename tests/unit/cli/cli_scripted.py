@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import grpc
-from paceline.runtime.programs.process import ADDRESS_PREFIX, READY_PREFIX
+from paceline.common.runtime.programs.process import ADDRESS_PREFIX, READY_PREFIX
 from paceline.v1 import common_pb2, generation_pb2
 from paceline.v1.generation_pb2_grpc import GenerationServiceServicer, add_GenerationServiceServicer_to_server
 

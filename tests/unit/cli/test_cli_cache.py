@@ -8,10 +8,10 @@ from typing import Any
 import grpc
 import pytest
 from click.testing import CliRunner, Result
+from paceline.cache.prefixes.blocks import make_key
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.segment_folder import SUFFIX, SegmentFolder
 from paceline.cli.main import paceline
-from paceline.prefix_cache.blocks import make_key
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.segment_folder import SUFFIX, SegmentFolder
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
 

@@ -8,8 +8,8 @@ import sys
 from contextlib import closing, contextmanager, suppress
 
 import pytest
-from paceline.runtime.machine.ports import Reservation
-from paceline.terminal.blocks import is_open_block, message_in
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.terminal.blocks import is_open_block, message_in
 
 from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.cli.test_cli_controls import script as hostile_script

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 import yaml
+from paceline.common.runtime.programs.process import ReadyLine
+from paceline.common.runtime.rpc.trust import VARIABLE, Trust
+from paceline.common.types.errors import InvalidRequest, NotFound, StartFailed, Unavailable
 from paceline.drafters.selection import LOOKUPS, default_drafter, drafter_names
 from paceline.local.child import NEVER, ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster, LocalWorkers
 from paceline.local.spec import SHIPPED, Configurations
-from paceline.runtime.programs.process import ReadyLine
-from paceline.runtime.rpc.trust import VARIABLE, Trust
-from paceline.types.errors import InvalidRequest, NotFound, StartFailed, Unavailable
 
 from tests.unit.cli.cli_scripted import service_commands
 from tests.waiting import FOREVER_S, PATIENCE_S, POLL_S, bounded, until

@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.terminal.controls import escape_controls
+from paceline.common.terminal.controls import escape_controls
 
 from tests.unit.cli.cli_scripted import ACCEPTED, Scripted, completed, started, tokens
 from tests.waiting import PATIENCE_S

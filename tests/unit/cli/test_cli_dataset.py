@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
+from paceline.cache.targets import TargetCache, TargetCacheWriter, seal
+from paceline.cache.targets.layout import INDEX_RECORD, SampleShape
+from paceline.cache.targets.plan import DEEPSPEC_SOURCE, DatasetPlan
 from paceline.cli.main import paceline
-from paceline.datasets import TargetCache, TargetCacheWriter, seal
-from paceline.datasets.layout import INDEX_RECORD, SampleShape
-from paceline.datasets.plan import DEEPSPEC_SOURCE, DatasetPlan
 
 from tests.unit.training.target_cache_kit import SPEC, sample
 from tests.waiting import PATIENCE_S

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
+from paceline.cache.targets import TargetCacheWriter, seal
 from paceline.cli.main import paceline
-from paceline.datasets import TargetCacheWriter, seal
 
 from tests.redis_servers import redis_server
 from tests.unit.training.target_cache_kit import SPEC, sample

@@ -9,7 +9,7 @@ import grpc
 import pytest
 from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
-from paceline.runtime.rpc.trust import VARIABLE
+from paceline.common.runtime.rpc.trust import VARIABLE
 from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceServicer, add_DraftServiceServicer_to_server
 

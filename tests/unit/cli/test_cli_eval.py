@@ -11,10 +11,10 @@ import grpc
 import pytest
 from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
+from paceline.common.files.prompts import Prompt
 from paceline.evaluation.conversations import ConversationResult, PromptOptions
 from paceline.evaluation.report import PLAIN, Case, Evaluation
 from paceline.evaluation.report_text import render
-from paceline.files.prompts import Prompt
 from paceline.speculation.figures import ObservedRound
 from paceline.v1 import generation_pb2
 from paceline_client import Model

@@ -77,7 +77,7 @@ def test_services_print_their_help(locale, module):
 
 
 def test_tables_stay_aligned(locale):
-    code = f"from paceline.terminal.table import table\nprint(table([({TEXT!a}, 1), ('a', 2)]))"
+    code = f"from paceline.common.terminal.table import table\nprint(table([({TEXT!a}, 1), ('a', 2)]))"
     done = locale.run(program=("-c", f"import sys\nsys.stdout.reconfigure(encoding={locale.encoding!r})\n{code}"))
     first, second = done.stdout.decode(locale.encoding).splitlines()
     assert (first, len(second)) == (f"{locale.text}  1", len(first))

@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.terminal.paint import SourceColorizer, legend, split, use_color
+from paceline.common.terminal.paint import SourceColorizer, legend, split, use_color
 from paceline_client import Chunk, Token, TokenSource
 
 A, C, B, T, U = (

@@ -9,11 +9,11 @@ import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.cli.serving import public_api
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader import resolver
 from paceline.local.memory import plan_memory
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.runtime.machine.ports import Reservation
-from paceline.types.errors import InvalidRequest
 
 from tests.unit.cli.gpu_kit import spec_of, write_qwen3
 

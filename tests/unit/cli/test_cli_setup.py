@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
+from paceline.common.terminal.errors import Failure, handle_cli_errors, require
+from paceline.common.types.errors import Unavailable
 from paceline.engine.loader.cache_folder import ensure_built
-from paceline.terminal.errors import Failure, handle_cli_errors, require
-from paceline.types.errors import Unavailable
 
 from tests.unit.cli.cli_scripted import Scripted
 from tests.waiting import PATIENCE_S

@@ -14,14 +14,14 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.segment_folder import SegmentFolder
 from paceline.cli.main import paceline
 from paceline.cli.operations.status import STATUS_PATH, audit_lines, mode_lines
 from paceline.cli.operations.status_details import detail_lines
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.segment_folder import SegmentFolder
+from paceline.common.types.workers import CacheUsage, TierCapacity
 from paceline.router.rounds.counters import OversightCounters
 from paceline.telemetry import metrics
-from paceline.types.workers import CacheUsage, TierCapacity
 
 from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.router.rounds.test_rounds import played

@@ -8,12 +8,12 @@ import paceline as package
 import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.config.loading import load
-from paceline.config.router import RouterConfig
-from paceline.config.variables import NAMES, misspelt_variables
+from paceline.common.config.loading import load
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.variables import NAMES, misspelt_variables
+from paceline.common.runtime.programs.command import service_command
+from paceline.common.types.errors import InvalidRequest
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.runtime.programs.command import service_command
-from paceline.types.errors import InvalidRequest
 
 
 def error_of(line):

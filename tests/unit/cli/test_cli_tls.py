@@ -9,16 +9,16 @@ import pytest
 from aiohttp import test_utils, web
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.config.common import ClusterTls
+from paceline.common.config.common import ClusterTls
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
+from paceline.common.runtime.rpc.certificates import Certificates
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.runtime.rpc.trust import VARIABLE, Trust
+from paceline.common.types.workers import Side
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
-from paceline.runtime.rpc.certificates import Certificates
-from paceline.runtime.rpc.server import WorkerServer
-from paceline.runtime.rpc.trust import VARIABLE, Trust
-from paceline.types.workers import Side
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
 
 from tests.pki import Authority

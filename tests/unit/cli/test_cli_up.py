@@ -17,10 +17,10 @@ from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.cli.serving.eval_demo import compare
 from paceline.cli.serving.serve import run
+from paceline.common.terminal.errors import Failure
+from paceline.common.types.errors import Unavailable
 from paceline.local.child import NEVER
 from paceline.local.cluster import ClusterSpec, LocalCluster
-from paceline.terminal.errors import Failure
-from paceline.types.errors import Unavailable
 
 from tests.redis_servers import program
 from tests.signals import ignoring

@@ -9,18 +9,18 @@ import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.cli.operations.doctor import Severity, check_vllm
-from paceline.config.draft import DraftConfig
-from paceline.config.loading import load
-from paceline.config.router import RouterConfig
-from paceline.config.verifier import PINNED_BYTES_PER_S, VerifierConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.loading import load
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.verifier import PINNED_BYTES_PER_S, VerifierConfig
+from paceline.common.runtime.machine.cores import usable_cores
+from paceline.common.types.errors import InvalidRequest, StartFailed
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local.child import Child, ChildState, ProcessSpec
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.memory import plan_memory
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import num_ranks
-from paceline.runtime.machine.cores import usable_cores
-from paceline.types.errors import InvalidRequest, StartFailed
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES, TRIAL_VARIABLE, installed_release
 
 from tests.unit.cli.cli_scripted import Scripted, service_commands

@@ -2,12 +2,12 @@
 
 import pytest
 import torch
+from paceline.common.runtime.machine.cores import usable_cores
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.threads import set_threads
 from paceline.local.catalogue import GENERAL_DRAFT
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.threads import ThreadBudget, model_limits
-from paceline.runtime.machine.cores import usable_cores
 
 from tests.unit.cli.test_auto_draft import SMOLLM3, write_model
 

@@ -3,12 +3,12 @@
 import random
 
 import pytest
+from paceline.common.files.prompts import Prompt
 from paceline.evaluation.baseline import Report
 from paceline.evaluation.conversations import ConversationResult, PromptOptions
 from paceline.evaluation.gate import Tolerances, compare
 from paceline.evaluation.paired import t_quantile
 from paceline.evaluation.report import DEFAULT, PLAIN, Case, Evaluation
-from paceline.files.prompts import Prompt
 from paceline.speculation.figures import ObservedRound
 from scipy import stats
 

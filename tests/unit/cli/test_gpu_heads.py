@@ -5,16 +5,16 @@ from dataclasses import replace
 
 import pytest
 import torch
-from paceline.advisor.advice import DrafterOption, Target
-from paceline.advisor.emit.up import pool_command
-from paceline.config.draft import DraftConfig
-from paceline.config.loading import load
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.loading import load
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.errors import StartFailed
+from paceline.evaluation.advisor.advice import DrafterOption, Target
+from paceline.evaluation.advisor.emit.up import pool_command
 from paceline.local.catalogue import published_drafters, published_heads
 from paceline.local.cluster import LocalCluster
 from paceline.local.gpu.own_head import find_own_head
 from paceline.local.vllm_launch import head_model, value_of
-from paceline.types.errors import StartFailed
 from safetensors.torch import save_file
 
 from tests.unit.cli.cli_scripted import service_commands

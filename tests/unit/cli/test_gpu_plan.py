@@ -7,7 +7,9 @@ import subprocess
 import sys
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader.checkpoint.model_files import BLOCK_FORMATS, NUM_PARAMETERS
+from paceline.engine.sampling.device_sampler import MAX_PASS_LOGITS
 from paceline.local.checkpoint import Checkpoint
 from paceline.local.gpu import memory
 from paceline.local.gpu.inventory import Gpu, Inventory, find_gpus
@@ -15,10 +17,8 @@ from paceline.local.gpu.memory import DoesNotFit
 from paceline.local.gpu.model_size import ModelSize, model_size, vllm_step_tokens
 from paceline.local.spec import SHIPPED
 from paceline.local.vllm_launch import utilization, value_of
-from paceline.placement.fair_queue import FairQueue
-from paceline.placement.ticket import Ticket, Work
-from paceline.sampling.device_sampler import MAX_PASS_LOGITS
-from paceline.types.errors import InvalidRequest
+from paceline.router.placement.fair_queue import FairQueue
+from paceline.router.placement.ticket import Ticket, Work
 from paceline.vllm_adapter.release import installed_release
 
 from tests.mock_hub import mock_hub

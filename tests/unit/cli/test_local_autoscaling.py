@@ -3,6 +3,10 @@
 import signal
 
 import pytest
+from paceline.autoscaler.planning.settings import Goals, PoolLimits
+from paceline.common.runtime.programs.process import ReadyLine
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.workers import Side, VerifierInfo
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.local.autoscaling.capacity import plan_largest, with_initial_sizes
 from paceline.local.autoscaling.cluster import AutoscaledCluster
@@ -10,10 +14,6 @@ from paceline.local.autoscaling.pools import ProcessPools
 from paceline.local.autoscaling.settings import autoscaler_config
 from paceline.local.child import ChildState, ProcessSpec
 from paceline.local.supervisor import Supervisor
-from paceline.runtime.programs.process import ReadyLine
-from paceline.scaling.planning.settings import Goals, PoolLimits
-from paceline.types.errors import InvalidRequest
-from paceline.types.workers import Side, VerifierInfo
 
 from tests.unit.cli.gpu_kit import spec_of
 from tests.waiting import FOREVER_S, until

@@ -8,12 +8,12 @@ import click
 import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.config.draft import DraftConfig
-from paceline.config.learner import LearnerConfig
-from paceline.config.router import RouterConfig
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.learner import LearnerConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.runtime.programs.output_options import OutputPath
 from paceline.local.pods.__main__ import cli as pods
-from paceline.runtime.programs.output_options import OutputPath
 from paceline.training.prompts.__main__ import command as prompts
 from pydantic import BaseModel
 

@@ -10,13 +10,13 @@ import gguf
 import pytest
 import torch
 import transformers
+from paceline.common.types.errors import Unsupported
 from paceline.drafters.hidden import checkpoint, convert
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.loader import resolver
 from paceline.engine.loader.gguf import files as gguf_files
 from paceline.local.catalogue import assistant, published_drafters
-from paceline.types.errors import Unsupported
 
 from tests.congruence.engine_tiny import COMMON, tiny_model
 from tests.congruence.gguf_kit import write_gguf

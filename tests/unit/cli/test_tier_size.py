@@ -1,12 +1,12 @@
 """The size of a GPU verifier's memory tier, and of the stores that `serve` starts beside it."""
 
 import pytest
-from paceline.config.verifier import TRANSIT_BYTES, CacheConfig, VerifierConfig
+from paceline.common.config.verifier import TRANSIT_BYTES, CacheConfig, VerifierConfig
+from paceline.common.runtime.machine.cgroups import MemoryLimit
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.fake.engine import FakeEngine
 from paceline.local.memory import plan_pinned_memory
 from paceline.local.spec import Configurations
-from paceline.runtime.machine.cgroups import MemoryLimit
-from paceline.types.errors import InvalidRequest
 from paceline.verifier.native.block_cache import block_layout
 from paceline.vllm_adapter.tier_size import (
     MIN_TIER_BYTES,

@@ -3,15 +3,15 @@
 import asyncio
 
 import pytest
-from paceline.config.common import RedisRegistry
-from paceline.config.draft import DraftConfig
-from paceline.config.router import RouterRegistry
+from paceline.common.config.common import RedisRegistry
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.router import RouterRegistry
+from paceline.common.runtime.rpc.trust import OPEN, Trust
+from paceline.common.types.workers import Member, Side
 from paceline.discovery.heartbeats import HeartbeatRegistry, announce
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.router.metrics import RouterMetrics
-from paceline.runtime.rpc.trust import OPEN, Trust
 from paceline.telemetry.registry import MetricRegistry
-from paceline.types.workers import Member, Side
 
 from tests.redis_servers import redis_client, redis_server, run_command
 from tests.unit.draft.draft_service_kit import served

@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from typing import Any
 
+from paceline.common.types.messages import DraftTask, Fence, PrefixDigest, Proposal, SessionOpen
+from paceline.common.types.params import SamplingParams
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import StepPlan, StepResult
-from paceline.types.messages import DraftTask, Fence, PrefixDigest, Proposal, SessionOpen
-from paceline.types.params import SamplingParams
 
 INCARNATION = "worker-1"
 SAMPLED = SamplingParams(temperature=0.8, top_p=0.95, seed=7, max_tokens=4096, ignore_eos=True)

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import grpc
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.types import wire
+from paceline.common.types.messages import DraftResult, DraftTask, Proposal, SessionOpen
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.interface import Drafter, DraftRequest
-from paceline.runtime.rpc.server import WorkerServer
-from paceline.types import wire
-from paceline.types.messages import DraftResult, DraftTask, Proposal, SessionOpen
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 from paceline.v1.draft_pb2_grpc import DraftServiceStub

@@ -4,12 +4,12 @@ import json
 from pathlib import Path
 
 import pytest
-from paceline.config.draft import DraftConfig, HiddenDrafterConfig
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.draft import DraftConfig, HiddenDrafterConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.draft.assembly import assemble
 from paceline.drafters.selection import auto_model, drafter_names
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.types.errors import InvalidRequest
 from paceline.verifier.assembly import load
 
 

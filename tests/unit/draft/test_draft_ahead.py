@@ -3,6 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from paceline.common.types import wire
+from paceline.common.types.draft_tree import Commit, Commits, Trees, TreeUpdate
+from paceline.common.types.facts import DraftRun
+from paceline.common.types.messages import Proposal, ResyncReason
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.worker import AHEAD_TTL_S, DraftWorker
 from paceline.drafters.choice import ChoiceDrafter
@@ -11,11 +16,6 @@ from paceline.drafters.model import IDLE_S, STEP_TOKENS, ModelDrafter
 from paceline.engine.fake.engine import FakeOptions
 from paceline.speculation.tree_timing import TreeSchedule
 from paceline.telemetry.exposition import parse_samples
-from paceline.types import wire
-from paceline.types.draft_tree import Commit, Commits, Trees, TreeUpdate
-from paceline.types.facts import DraftRun
-from paceline.types.messages import Proposal, ResyncReason
-from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.unit.draft.draft_kit import INCARNATION, RecordingEngine, opening, task
 from tests.unit.draft.draft_service_kit import batch, served

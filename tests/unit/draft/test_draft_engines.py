@@ -1,10 +1,10 @@
 """Which engine runs a draft model. vLLM can never run a fake one, whether it is installed or not."""
 
 import pytest
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.draft.engines import load_draft_engine
 from paceline.engine.fake.engine import FakeEngine
-from paceline.types.errors import InvalidRequest
 
 
 def warnings_of(**engine):

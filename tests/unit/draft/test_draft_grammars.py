@@ -4,6 +4,7 @@ import threading
 from collections.abc import Sequence
 from contextlib import closing
 
+from paceline.common.types.params import Grammar, GrammarKind, SamplingParams
 from paceline.draft.grammars import DraftGrammars
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.interface import DraftSession
@@ -11,7 +12,6 @@ from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.grammar import Grammars, MatcherState
-from paceline.types.params import Grammar, GrammarKind, SamplingParams
 
 from tests.unit.draft.draft_kit import INCARNATION, opening, task
 from tests.waiting import PATIENCE_S

@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from paceline.common.types.features import FeatureChunk, FeatureWant
+from paceline.common.types.messages import DraftTask, Fence, PrefixDigest, Proposal, SessionOpen
+from paceline.common.types.params import SamplingParams
 from paceline.draft.intake import WAIT_S, WINDOW_BYTES
 from paceline.draft.lanes import MIN_FEATURE_BATCH_ROWS
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.interface import DraftRequest, DraftSession, Features
-from paceline.types.features import FeatureChunk, FeatureWant
-from paceline.types.messages import DraftTask, Fence, PrefixDigest, Proposal, SessionOpen
-from paceline.types.params import SamplingParams
 
 PROMPT = tuple(range(10, 30))
 WIDTH, ROW = 3, 6

@@ -11,15 +11,15 @@ import grpc
 import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from paceline.config.draft import DraftConfig
-from paceline.config.loading import parse
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.loading import parse
+from paceline.common.runtime.programs.process import parse_ready
+from paceline.common.types import wire
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.messages import PROTOCOL_VERSION
 from paceline.draft.__main__ import main
 from paceline.draft.assembly import assemble, describe
-from paceline.runtime.programs.process import parse_ready
-from paceline.sampling.sampler import SAMPLER_VERSION
-from paceline.types import wire
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import PROTOCOL_VERSION
+from paceline.engine.sampling.sampler import SAMPLER_VERSION
 from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 

@@ -3,7 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.draft_tree import Commit, Commits
 from paceline.draft.assembly import OfferedDrafter, assemble, describe
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.ahead.lookup_paths import MAX_URGENT_SEARCHES
@@ -13,7 +14,6 @@ from paceline.drafters.lookups.history import CompletionHistory
 from paceline.drafters.lookups.prediction import PredictionDrafter
 from paceline.drafters.model import ModelDrafter
 from paceline.speculation.draft_buffer import DraftBuffer
-from paceline.types.draft_tree import Commit, Commits
 from paceline.v1.common_pb2 import ModelDescription
 
 from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter, RecordingEngine, opening, task

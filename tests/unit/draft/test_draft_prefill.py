@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from paceline.common.types.messages import VerifierLoad
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import ModelDrafter
-from paceline.types.messages import VerifierLoad
 
 from tests.unit.draft.draft_kit import INCARNATION, RecordingEngine, opening, task
 

@@ -1,8 +1,8 @@
 """The drafters that a worker offers when it is given a checkpoint."""
 
 import pytest
-from paceline.config.draft import DraftConfig
-from paceline.config.loading import load
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.loading import load
 from paceline.drafters.selection import LOOKUPS, auto_model, default_drafter, drafter_names
 
 

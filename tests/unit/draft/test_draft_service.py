@@ -4,11 +4,11 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+from paceline.common.types.facts import DraftRun
+from paceline.common.types.messages import Trace
 from paceline.draft.service import SERVICE_NAME
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import ModelDrafter
-from paceline.types.facts import DraftRun
-from paceline.types.messages import Trace
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 

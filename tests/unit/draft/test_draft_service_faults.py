@@ -2,13 +2,13 @@
 
 import grpc
 import pytest
+from paceline.common.types import wire
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.facts import DraftRun
+from paceline.common.types.messages import DraftResult, Fence, Proposal
 from paceline.draft.intake import WINDOW_BYTES
 from paceline.draft.service import DraftStream, DraftStreams
 from paceline.drafters.lookups.drafter import NgramDrafter
-from paceline.types import wire
-from paceline.types.errors import InvalidRequest
-from paceline.types.facts import DraftRun
-from paceline.types.messages import DraftResult, Fence, Proposal
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 

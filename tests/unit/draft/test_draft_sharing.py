@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 import pytest
+from paceline.cache.prefixes.continuations import Continuation, ContinuationScope, make_context_digests
+from paceline.common.redis_client import keyspace
 from paceline.draft.sharing import MAX_QUEUED_JOBS, MAX_SHARED_TOKENS, RedisHistory
-from paceline.prefix_cache.continuations import Continuation, ContinuationScope, make_context_digests
-from paceline.redis_client import keyspace
 
 from tests.redis_servers import redis_client, redis_server
 from tests.waiting import FOREVER_S, PATIENCE_S, until

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from paceline.common.types.errors import InvalidRequest, Overloaded, StaleLease
+from paceline.common.types.messages import DraftResult, DraftTask, Proposal, Resync, ResyncReason, Timing
+from paceline.common.types.params import SamplingParams
 from paceline.draft.lanes import DrafterBatch, RoutedResult
 from paceline.draft.worker import DraftWorker
-from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
-from paceline.types.messages import DraftResult, DraftTask, Proposal, Resync, ResyncReason, Timing
-from paceline.types.params import SamplingParams
 
 from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter, opening, task
 

@@ -3,9 +3,9 @@
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from paceline.common.types.errors import Overloaded
 from paceline.draft.lanes import DrafterBatch, RoutedResult
 from paceline.draft.worker import DraftWorker
-from paceline.types.errors import Overloaded
 
 from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter, opening, task
 

@@ -2,6 +2,8 @@
 
 import pytest
 import torch
+from paceline.common.types.features import FeatureChunk
+from paceline.common.types.params import SamplingParams
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.eagle.backend import EagleBackend
@@ -9,8 +11,6 @@ from paceline.drafters.interface import DraftRequest
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model import ModelDrafter
 from paceline.speculation.pricing import Prices
-from paceline.types.features import FeatureChunk
-from paceline.types.params import SamplingParams
 
 from tests.unit.draft.draft_kit import INCARNATION, SAMPLED, RecordingEngine, opening, session, task
 from tests.unit.drafters.eagle_kit import small_eagle

@@ -4,11 +4,11 @@ import asyncio
 
 import grpc
 import pytest
+from paceline.common.types import wire
+from paceline.common.types.errors import Unavailable
 from paceline.discovery.links import error_of
 from paceline.discovery.open_batches import MAX_SESSIONS, OpenBatcher
 from paceline.drafters.lookups.drafter import NgramDrafter
-from paceline.types import wire
-from paceline.types.errors import Unavailable
 
 from tests.unit.draft.draft_kit import INCARNATION, opening
 from tests.unit.draft.draft_service_kit import PROMPT, served

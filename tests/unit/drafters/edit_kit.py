@@ -2,15 +2,15 @@
 
 from dataclasses import dataclass
 
-from paceline.advisor.recording import Exchange
-from paceline.advisor.step_times import SHARED_CORES, StepTimes
+from paceline.common.types.params import SamplingParams, SpeculationParams
+from paceline.common.types.requests import Committed, Completed
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.lookups.prediction import PredictionDrafter
+from paceline.evaluation.advisor.recording import Exchange
+from paceline.evaluation.advisor.step_times import SHARED_CORES, StepTimes
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.steering import Steering
-from paceline.types.params import SamplingParams, SpeculationParams
-from paceline.types.requests import Committed, Completed
 
 from bench.round_simulator.cluster import VirtualCluster
 from bench.round_simulator.events import StepClock

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from paceline.common.types.params import Grammar, GrammarKind, SamplingParams
 from paceline.drafters.ahead.lookup_paths import MIN_TURNS
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.interface import DraftedTrees, DraftRequest
@@ -18,11 +19,10 @@ from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.grammar import Grammars
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.sampling.alternatives import likeliest_tokens
-from paceline.sampling.sampler import Row, sample
+from paceline.engine.sampling.alternatives import likeliest_tokens
+from paceline.engine.sampling.sampler import Row, sample
 from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.speculation.step_budget import StepBudget
-from paceline.types.params import Grammar, GrammarKind, SamplingParams
 
 from tests.congruence.engine_tiny import configs, tiny_engine
 from tests.packed_drafts import path_after

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
+from paceline.common.types.messages import Proposal
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.drafters.choice import ChoiceDrafter, FeatureChoiceDrafter, create_auto_drafter
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features, Guess, SharedDrafter
 from paceline.drafters.lookups.drafter import ContinuationDrafter, NgramDrafter
@@ -12,8 +14,6 @@ from paceline.drafters.lookups.history import CompletionHistory
 from paceline.speculation.guesses import better
 from paceline.speculation.length import LengthPolicy
 from paceline.speculation.pricing import Prices
-from paceline.types.messages import Proposal
-from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.unit.draft.draft_kit import agreeing, opening
 

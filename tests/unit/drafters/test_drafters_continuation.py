@@ -6,13 +6,13 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
+from paceline.cache.prefixes.continuations import Continuation, ContinuationScope, make_context_digests
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.lookups.completion_index import CompletionIndex
 from paceline.drafters.lookups.drafter import ContinuationDrafter
 from paceline.drafters.lookups.history import CompletionHistory
 from paceline.drafters.lookups.occurrences import Suffix
-from paceline.prefix_cache.continuations import Continuation, ContinuationScope, make_context_digests
-from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.unit.draft.draft_kit import agreeing, opening
 

@@ -3,13 +3,13 @@
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from paceline.common.types.params import SamplingParams
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, StepPlan
 from paceline.speculation.pricing import Prices
 from paceline.speculation.step_budget import StepBudget
-from paceline.types.params import SamplingParams
 
 from tests.unit.draft.draft_kit import SAMPLED, RecordingEngine, session
 

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.lookups.drafter import NgramDrafter
-from paceline.types.errors import InvalidRequest
 
 from tests.unit.draft.draft_kit import session
 

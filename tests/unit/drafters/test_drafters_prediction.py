@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.lookups.prediction import CATCH_UP_TOKENS, PredictionDrafter
 from paceline.speculation.prediction import MAX_SUFFIX_TOKENS, Alignment, PredictionUsage, PredictionWatch
-from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.unit.draft.draft_kit import session
 

@@ -6,7 +6,7 @@ from itertools import groupby
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
 from paceline.draft.assembly import assemble
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.model import ModelDrafter

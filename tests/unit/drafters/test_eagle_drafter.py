@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
+from paceline.common.types.messages import SessionOpen
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.eagle.backend import EagleBackend
@@ -21,10 +23,8 @@ from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.backends.registry import select_backend
 from paceline.engine.layers.linear import DraftHead
 from paceline.engine.layers.projection import Projection
-from paceline.sampling.sampler import Row, sample
+from paceline.engine.sampling.sampler import Row, sample
 from paceline.speculation.pricing import Prices
-from paceline.types.messages import SessionOpen
-from paceline.types.params import SamplingParams, VerificationMode
 from torch import Tensor, nn
 
 from tests.unit.drafters.eagle_kit import CONFIG, small_eagle

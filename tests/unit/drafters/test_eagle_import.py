@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.drafters.hidden import checkpoint, convert
 from paceline.drafters.hidden.__main__ import main
 from paceline.drafters.hidden.base_config import RopeScaling
@@ -17,7 +18,6 @@ from paceline.drafters.hidden.layers import rope_cos_sin
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import InvalidRequest, Unsupported
 from safetensors.torch import load_file, save_file
 from transformers import LlamaConfig
 from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.loading import read_projector
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.engine.loader.checkpoint.model_files import INDEX
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import InvalidRequest, Unsupported
 from safetensors.torch import load_file, save_file
 
 from tests.unit.drafters.eagle_kit import small_eagle

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.drafters.hidden.config import HiddenConfig, default_layer_ids
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.types.errors import InvalidRequest, Unsupported
 
 from tests.unit.drafters.hidden_kit import CONFIG, dflash
 

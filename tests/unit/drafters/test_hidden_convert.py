@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.drafters.hidden import checkpoint, convert
 from paceline.drafters.hidden.__main__ import main
 from paceline.drafters.hidden.config import HiddenConfig
@@ -14,7 +15,6 @@ from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import InvalidRequest, Unsupported
 from safetensors.torch import load_file, save_file
 
 from tests.unit.drafters.hidden_kit import CONFIG, VOCAB, dflash, small_drafter, write_target

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 
 import pytest
 import torch
+from paceline.common.types.messages import Proposal, SessionOpen
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.draft.lanes import DrafterBatch, run_batch
 from paceline.drafters.hidden.attention import ContextCache
 from paceline.drafters.hidden.backend import BlockRequest, ContextFeatures, DrafterBackend, DraftSteps
@@ -17,9 +19,7 @@ from paceline.drafters.hidden.torch_backend import TorchBlockBackend
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.backends.registry import select_backend
-from paceline.sampling.sampler import Row, sample
-from paceline.types.messages import Proposal, SessionOpen
-from paceline.types.params import SamplingParams, VerificationMode
+from paceline.engine.sampling.sampler import Row, sample
 from torch import Tensor
 
 from tests.unit.drafters.hidden_kit import CONFIG, HIDDEN, VOCAB, dflash, small_drafter

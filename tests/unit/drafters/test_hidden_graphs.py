@@ -6,6 +6,7 @@ from functools import cache
 
 import pytest
 import torch
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.drafters.hidden.attention import attend_blocks
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.eagle.backend import EagleBackend
@@ -16,8 +17,7 @@ from paceline.drafters.hidden.torch_backend import TorchBlockBackend
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.kv_cache.pages import BlockTable
-from paceline.sampling.sampler import NO_TOKEN, Row, sample
-from paceline.types.params import SamplingParams, VerificationMode
+from paceline.engine.sampling.sampler import NO_TOKEN, Row, sample
 
 from tests.frozen_graphs import FrozenCapture
 from tests.operators import OperatorLog

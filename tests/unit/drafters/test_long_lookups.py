@@ -1,12 +1,12 @@
 """Edits of a file, served in virtual time: lookups draft as far as it pays, within every limit."""
 
 import pytest
-from paceline.advisor.recording import Prediction, Recording
-from paceline.advisor.step_times import Overheads, StepTimes
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.params import SpeculationMode, SpeculationParams
 from paceline.drafters.model import ModelDrafter
+from paceline.evaluation.advisor.recording import Prediction, Recording
+from paceline.evaluation.advisor.step_times import Overheads, StepTimes
 from paceline.speculation.steering import Restriction, Scope
-from paceline.types.params import SpeculationMode, SpeculationParams
 
 from bench.round_simulator.replay import ReplayDraftModel
 from tests.unit.drafters.edit_kit import FLAT_STEPS, serve

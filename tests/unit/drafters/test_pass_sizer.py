@@ -5,12 +5,12 @@ import statistics
 
 import numpy as np
 import pytest
+from paceline.common.types.params import SamplingParams
 from paceline.drafters.ahead.pass_sizer import INITIAL_WIDTH, MAX_PASS_STEPS, STEP_SLACK, PassSizer
 from paceline.engine.chains import ChainBatch
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import DraftSequence
 from paceline.engine.stand_in_chains import stand_in_stepper
-from paceline.types.params import SamplingParams
 
 
 def paced(step_s=1.0, host_s=0.25, num_branches=64):

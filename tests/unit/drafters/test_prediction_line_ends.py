@@ -4,12 +4,12 @@ import itertools
 from functools import cache
 
 import pytest
+from paceline.common.types import wire
+from paceline.common.types.params import PREDICTION_SEPARATOR
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.speculation.prediction import Alignment, PredictionUsage
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
-from paceline.types import wire
-from paceline.types.params import PREDICTION_SEPARATOR
 from tokenizers import Tokenizer
 
 from tests.unit.drafters.edit_kit import FLAT_STEPS, serve

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.types.params import SamplingParams
 
 NAMES = tuple("abcde")
 SESSION = st.sampled_from(NAMES)

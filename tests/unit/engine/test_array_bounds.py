@@ -1,9 +1,9 @@
 """Huge array bounds compile or are refused, with every supported llguidance."""
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.engine.array_bounds import UNROLLS_ARRAYS, array_bound_error
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import Grammar, GrammarKind
 
 from tests.unit.engine.test_native_tool_grammar import Constraint, vocabulary
 

@@ -2,9 +2,9 @@
 
 import pytest
 import torch
+from paceline.common.types.errors import Unsupported
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.registry import select_backend
-from paceline.types.errors import Unsupported
 
 CPU = torch.device("cpu")
 

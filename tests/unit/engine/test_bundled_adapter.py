@@ -1,8 +1,8 @@
 import pytest
-from paceline.advisor.emit.names import foreign, portable
 from paceline.engine.loader import resolver
 from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.engine.loader.identity import fingerprint
+from paceline.evaluation.advisor.emit.names import foreign, portable
 
 
 def test_it_is_intact_and_small():

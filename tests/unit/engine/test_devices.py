@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 import torch
+from paceline.common.types.messages import Draft, Proposal, SparseDistribution
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.hidden.loading import serve_on_gpu
@@ -14,12 +16,10 @@ from paceline.drafters.interface import DraftRequest, Features
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine import step_output
 from paceline.engine.interface import Slice, StepPlan
-from paceline.sampling.batch_sampler import draw
-from paceline.sampling.logits_processors import make_logits_processor
-from paceline.sampling.logprobs import compute_logprobs
-from paceline.sampling.sampler import Row, probabilities, processed_logits, sample
-from paceline.types.messages import Draft, Proposal, SparseDistribution
-from paceline.types.params import SamplingParams, VerificationMode
+from paceline.engine.sampling.batch_sampler import draw
+from paceline.engine.sampling.logits_processors import make_logits_processor
+from paceline.engine.sampling.logprobs import compute_logprobs
+from paceline.engine.sampling.sampler import Row, probabilities, processed_logits, sample
 from torch import Tensor
 
 from tests.fake_device import CPU, FAKE_DEVICE, FakeDeviceMode

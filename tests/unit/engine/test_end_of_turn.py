@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
-from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig
+from paceline.common.config.common import EngineConfig
+from paceline.common.config.draft import DraftConfig
 from paceline.engine.loader.checkpoint.model_files import GENERATION
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.loader.tokenizer import end_token_ids, tokenizer_files

@@ -1,11 +1,11 @@
 """Blocks copied between engines are prefix cache hits with the same results."""
 
+from paceline.common.types.params import SamplingParams
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.prefix import hash_prompt, make_salt
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.types.params import SamplingParams
 
 TOKENS = tuple(range(97, 97 + 5 * PAGE + 3))
 SAMPLING = SamplingParams(temperature=0)

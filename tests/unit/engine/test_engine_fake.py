@@ -4,6 +4,8 @@ import os
 
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SamplingParams
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.fake import meter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files, parse_options
@@ -11,11 +13,9 @@ from paceline.engine.fake.model import FakeModel
 from paceline.engine.fake.predictions import Rows
 from paceline.engine.fake.tokenizer import IM_END, IM_START, TEXT_TOKENS, VOCAB_SIZE
 from paceline.engine.interface import Engine, Slice, StepPlan
+from paceline.engine.sampling.sampler import Row, sample
 from paceline.engine.step_output import draw
-from paceline.sampling.sampler import Row, sample
 from paceline.text.codec import TextCodec
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SamplingParams
 
 PROMPT = tuple(b"once upon a time")
 

@@ -9,10 +9,10 @@ from functools import cache
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from paceline.common.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.grammar import BOUNDS_WHITESPACE, GrammarLimits, Grammars, MatcherState, make_grammars
-from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.params import Grammar, GrammarKind
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 from tests.unit.text.tokenizers_kit import KINDS

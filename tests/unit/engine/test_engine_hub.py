@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
+from paceline.common.types.errors import Unavailable
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.loader.hub.client import Unreachable, connected
 from paceline.engine.loader.hub.ids import HubId
 from paceline.engine.loader.hub.progress import HubProgress
-from paceline.types.errors import Unavailable
 
 from tests.congruence.engine_tiny import COMMON, configs, tiny_model
 from tests.congruence.gguf_kit import write_gguf
@@ -43,7 +43,7 @@ def run(hub, tmp_path):
 
     def run_statement(name, statement=FETCH, **variables):
         script = (
-            "import sys; from paceline.engine.loader import resolver; from paceline.types.errors import PacelineError\n"
+            "import sys; from paceline.engine.loader import resolver; from paceline.common.types.errors import PacelineError\n"
             f"name = sys.argv[1]\ntry: {statement}\nexcept PacelineError as error: print(error)"
         )
         environment = {key: value for key, value in os.environ.items() if not key.startswith("HF_")}

@@ -4,13 +4,13 @@ import psutil
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from paceline.common.types.params import SamplingParams
 from paceline.engine.batch import padded_blocks
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.shapes import LayerShape
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.store import KVStore
-from paceline.types.params import SamplingParams
 
 SALT = b"salt"
 

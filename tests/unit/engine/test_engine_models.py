@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
+from paceline.common.runtime.programs.process import WARNING
+from paceline.common.types.errors import InvalidRequest, Unavailable, Unsupported
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.fake.engine import fake_tokenizer_files
@@ -19,8 +21,6 @@ from paceline.engine.loader import cache_folder, identity, resolver
 from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.loader.checkpoint.model_files import read_eos_token_ids
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.runtime.programs.process import WARNING
-from paceline.types.errors import InvalidRequest, Unavailable, Unsupported
 from safetensors.torch import load_file, save_file
 
 from tests.congruence.engine_tiny import COMMON, configs, tiny_model
@@ -91,7 +91,7 @@ def test_a_folder_may_have_any_name(name: str, folder: Path, home: Path, monkeyp
 
 def test_an_unreachable_hub_is_reported(tmp_path: Path) -> None:
     script = (
-        "from paceline.engine.loader import resolver\nfrom paceline.types.errors import Unavailable\n"
+        "from paceline.engine.loader import resolver\nfrom paceline.common.types.errors import Unavailable\n"
         "try: resolver.fetch('nobody/no-such-model')\nexcept Unavailable as error: print(error)"
     )
     environment = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path), "PATH": ""}

@@ -3,11 +3,11 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.prefix import hash_pages, make_salt
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.types.params import SamplingParams
 
 SALT = make_salt("class", "tenant", page=PAGE)
 TEXT = tuple(range(100, 100 + 5 * PAGE))

@@ -2,13 +2,13 @@
 
 import pytest
 import torch
+from paceline.common.types.errors import Unsupported
 from paceline.engine.backends.torch.linear import TiledLinear, packing_works
 from paceline.engine.batch import KV_BLOCK
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore
 from paceline.engine.probe import LONG_SPAN, check_invariance
-from paceline.types.errors import Unsupported
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader.checkpoint.model_files import INDEX
 from paceline.engine.loader.checkpoint.weights import Weights
-from paceline.types.errors import InvalidRequest
 from safetensors.torch import save_file
 
 

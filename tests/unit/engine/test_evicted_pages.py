@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from paceline.common.types.params import SamplingParams
 from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.blocks import KV
@@ -9,7 +10,6 @@ from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.shapes import LayerShape
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.store import KVStore
-from paceline.types.params import SamplingParams
 
 KV_TOKENS = 3 * PAGE
 SAVED, LOADED = 2, 3  # pages

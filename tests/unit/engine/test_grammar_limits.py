@@ -5,10 +5,10 @@ import random
 
 import pytest
 from llguidance import LLMatcher, LLTokenizer
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.grammar import LIMITS, VERSION, GrammarLimits, MatcherState
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import Grammar, GrammarKind
 
 from tests.unit.engine.test_engine_grammar import (
     MERGED_END,

@@ -1,10 +1,10 @@
 """A worker with too little memory to start reports the sizes before the kernel kills it."""
 
 import pytest
+from paceline.common.runtime.programs.command import EXIT_USAGE
+from paceline.common.runtime.programs.memory_guard import exit_before_oom
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.assembly import EngineSpec, load_engine
-from paceline.runtime.programs.command import EXIT_USAGE
-from paceline.runtime.programs.memory_guard import exit_before_oom
-from paceline.types.errors import InvalidRequest
 
 from tests.unit.engine.test_weight_cache import save_model
 from tests.waiting import until_blocking

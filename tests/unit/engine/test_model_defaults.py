@@ -3,6 +3,8 @@
 import json
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SamplingParams
 from paceline.engine.fake.tokenizer import IM_END, fake_tokenizer_files
 from paceline.engine.loader import ollama
 from paceline.engine.loader.checkpoint.model_files import FROM_GGUF
@@ -13,8 +15,6 @@ from paceline.engine.loader.overrides import Overrides
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.loader.tokenizer import end_token_ids, served_files
 from paceline.text.codec import TextCodec
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SamplingParams
 
 from tests.ollama_store import add_model
 from tests.scripted_model import Script, scripted_cluster, tokenizer_files

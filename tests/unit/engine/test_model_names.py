@@ -9,16 +9,16 @@ import numpy as np
 import pytest
 import safetensors.numpy
 from click.testing import CliRunner
-from paceline.advisor.emit.names import foreign
 from paceline.cli.common.model_sizes import model_size
 from paceline.cli.operations import models
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import ollama
 from paceline.engine.loader.gguf import files as gguf_files
 from paceline.engine.loader.hub.ids import HubId
 from paceline.engine.loader.names import parse
+from paceline.evaluation.advisor.emit.names import foreign
 from paceline.local import catalogue
-from paceline.types.errors import InvalidRequest
 
 BLOB = f"store/blobs/sha256-{'ab' * 32}"
 SHARDS = ["m-00001-of-00002.gguf", "m-00002-of-00002.gguf"]

@@ -6,14 +6,14 @@ from random import Random
 
 import jsonschema
 import pytest
+from paceline.common.types.chat import ToolOptions
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.fake.tokenizer import IM_END
 from paceline.engine.grammar import make_grammars
 from paceline.router.chat.tool_plan import plan_tools
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.tools.formats import FORMATS
-from paceline.types.chat import ToolOptions
-from paceline.types.errors import InvalidRequest
 
 from tests.scripted_model import tokenizer_files
 from tests.unit.engine.test_tool_grammar import random_schema

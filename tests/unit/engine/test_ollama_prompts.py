@@ -4,6 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import Toolbox
 from paceline.engine.loader import ollama
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.loader.tokenizer import served_files
@@ -11,8 +13,6 @@ from paceline.local.spec import ClusterSpec, Configurations
 from paceline.text.adaptation.probes import TOOL
 from paceline.text.chat import ChatTemplate
 from paceline.text.templates import CompiledTemplate
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import Toolbox
 
 from tests.ollama_store import add_model
 from tests.scripted_model import Script, scripted_cluster, tokenizer_files

@@ -5,13 +5,13 @@ import math
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from paceline.common.types.messages import Draft, SparseDistribution
+from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.probe import GREEDY
+from paceline.engine.sampling.acceptance import count_accepted
+from paceline.engine.sampling.sampler import NO_TOKEN, sample
 from paceline.engine.step_output import draw
-from paceline.sampling.acceptance import count_accepted
-from paceline.sampling.sampler import NO_TOKEN, sample
-from paceline.types.messages import Draft, SparseDistribution
-from paceline.types.params import SamplingParams
 
 PREFILL = Slice("prefill", 0, (1, 0), 0, GREEDY, 9)
 

@@ -5,6 +5,8 @@ from random import Random
 from typing import Any
 
 import pytest
+from paceline.common.types.chat import ParsedArguments, ParsedCall, ToolOptions
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.grammar import make_grammars
 from paceline.router.chat.tool_plan import plan_tools
@@ -12,8 +14,6 @@ from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.tools.formats import FORMATS
 from paceline.text.tools.parser import ToolCallParser
-from paceline.types.chat import ParsedArguments, ParsedCall, ToolOptions
-from paceline.types.params import Grammar, GrammarKind
 
 from tests.scripted_model import tokenizer_files
 

@@ -6,12 +6,12 @@ import uuid
 
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.loader.storage.weight_cache import WeightCache
 from paceline.engine.prepare import TorchOptions, WarmStart
 from paceline.engine.torch_engine import TorchEngine
-from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_model
 

@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from paceline.files.answers import read_answers
-from paceline.files.prompts import PromptFormat, load_prompts
-from paceline.types.errors import InvalidRequest
+from paceline.common.files.answers import read_answers
+from paceline.common.files.prompts import PromptFormat, load_prompts
+from paceline.common.types.errors import InvalidRequest
 
 SCORED = PromptFormat(scored=True)
 CHAT = [{"role": "user", "content": "Why?"}, {"role": "assistant", "content": "5"}]

@@ -12,14 +12,14 @@ import pytest
 import yaml
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.config.router import RouterConfig
-from paceline.files import output_kinds as kinds
-from paceline.files.completions import CompletionLog
-from paceline.files.outputs import check_output, write_output
+from paceline.common.config.router import RouterConfig
+from paceline.common.files import output_kinds as kinds
+from paceline.common.files.completions import CompletionLog
+from paceline.common.files.outputs import check_output, write_output
+from paceline.common.types.errors import InvalidRequest
 from paceline.local.run_folder import RunFolder
 from paceline.router.serve.checks import check_config
 from paceline.training.prompts import PROMPTS_FOLDER, write_prompts
-from paceline.types.errors import InvalidRequest
 
 FORMATS = Path(__file__).parents[2] / "compat/formats"
 REPORT = (FORMATS / "58cdeba/eval.json").read_bytes()

@@ -6,9 +6,9 @@ import tracemalloc
 from dataclasses import replace
 
 import pytest
-from paceline.files.prompts import MAX_LOADED_PROMPTS, Prompt, PromptFormat, load_prompts, read_prompts
-from paceline.files.text import CHUNK_CHARS, MAX_RECORD_CHARS
-from paceline.types.errors import InvalidRequest
+from paceline.common.files.prompts import MAX_LOADED_PROMPTS, Prompt, PromptFormat, load_prompts, read_prompts
+from paceline.common.files.text import CHUNK_CHARS, MAX_RECORD_CHARS
+from paceline.common.types.errors import InvalidRequest
 
 SYSTEM = {"role": "system", "content": "Be brief."}
 USER = {"role": "user", "content": "Why?"}

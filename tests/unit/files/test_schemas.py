@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from paceline.files.schemas import read_schema
-from paceline.types.errors import InvalidRequest
+from paceline.common.files.schemas import read_schema
+from paceline.common.types.errors import InvalidRequest
 
 SCHEMA = {"type": "string", "enum": ["Cork", "Dún Laoghaire"]}
 NAMED = {"name": "port", "strict": True, "schema": SCHEMA}

@@ -5,13 +5,13 @@ from pathlib import Path
 import paceline
 import pytest
 import yaml
-from paceline.config.loading import load
-from paceline.config.router import RouterConfig
-from paceline.files.strict_yaml import YamlError, parse_yaml
-from paceline.guardrails.rules import read_rules
+from paceline.autoscaler.capacity_simulator.sweep import Sweep
+from paceline.common.config.loading import load
+from paceline.common.config.router import RouterConfig
+from paceline.common.files.strict_yaml import YamlError, parse_yaml
+from paceline.common.types.errors import InvalidRequest
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.scaling.capacity_simulator.sweep import Sweep
-from paceline.types.errors import InvalidRequest
+from paceline.speculation.guardrails.rules import read_rules
 
 from bench.readers.limits import alias_bomb
 

@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from paceline.files.traces import TraceFormat, read_trace
-from paceline.types.errors import InvalidRequest
+from paceline.common.files.traces import TraceFormat, read_trace
+from paceline.common.types.errors import InvalidRequest
 
 HEADER = "time,prompt_tokens,output_tokens\n"
 MOONCAKE = {"timestamp": 500, "input_length": 900, "output_length": 40, "hash_ids": [0]}

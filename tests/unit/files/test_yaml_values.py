@@ -3,12 +3,12 @@
 from decimal import Decimal
 
 import pytest
-from paceline.config.loading import load
-from paceline.config.prices import PriceList
-from paceline.config.router import RouterConfig
-from paceline.guardrails.rules import read_rules
+from paceline.common.config.loading import load
+from paceline.common.config.prices import PriceList
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.routes.loading import read_routes_config
-from paceline.types.errors import InvalidRequest
+from paceline.speculation.guardrails.rules import read_rules
 
 ROUTE = "version: a\nroutes:\n  help:\n    model: big\n    "
 RULE = ROUTE + "rules:\n    - name: free\n      model: small\n      "

@@ -7,16 +7,16 @@ from functools import partial
 
 import torch
 import transformers
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.params import SamplingParams
 from paceline.draft.assembly import assemble, compilers_of, describe
 from paceline.draft.engine_thread import EngineThread
 from paceline.draft.service import DraftService
 from paceline.draft.versions import VersionLoader
 from paceline.draft.worker import DraftWorker
+from paceline.drafters.versions.folder import LearningFolder, checksum
 from paceline.engine.loader.merge import merge_adapter
-from paceline.learner_store.folder import LearningFolder, checksum
 from paceline.training.adaptation.model import AdaptedModel
-from paceline.types.params import SamplingParams
 from tokenizers import Tokenizer
 
 from tests.congruence.engine_tiny import tiny_model

@@ -2,10 +2,10 @@
 
 from itertools import count, islice
 
-from paceline.files.completions import CapturedCompletion
-from paceline.learner.responses import split_of
-from paceline.learner_store.state import Version
-from paceline.learner_store.traffic import write_traffic
+from paceline.common.files.completions import CapturedCompletion
+from paceline.drafters.versions.state import Version
+from paceline.drafters.versions.traffic import write_traffic
+from paceline.training.learner.responses import split_of
 
 
 def version(number, state="canary", tenants=("a",), checksum=""):

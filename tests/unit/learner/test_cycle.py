@@ -4,19 +4,19 @@ import re
 from types import SimpleNamespace
 
 import pytest
-from paceline.config.learner import LearnerConfig
-from paceline.datasets import TargetCache
+from paceline.cache.targets import TargetCache
+from paceline.common.config.learner import LearnerConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.loading import read_projector
+from paceline.drafters.versions.folder import LearningFolder
+from paceline.drafters.versions.state import LearningState
 from paceline.engine.loader import resolver
-from paceline.learner import data, responses
-from paceline.learner.cycle import baselines_of, judge, run_cycle
-from paceline.learner.responses import HELD_OUT, TRAINING
-from paceline.learner.run import CacheSummary, Run
-from paceline.learner.serving import owning
-from paceline.learner_store.folder import LearningFolder
-from paceline.learner_store.state import LearningState
-from paceline.types.errors import InvalidRequest
+from paceline.training.learner import data, responses
+from paceline.training.learner.cycle import baselines_of, judge, run_cycle
+from paceline.training.learner.responses import HELD_OUT, TRAINING
+from paceline.training.learner.run import CacheSummary, Run
+from paceline.training.learner.serving import owning
 
 from tests.acceptance.hostile import tiny_model
 from tests.unit.learner.kit import prompts, record, version

@@ -1,15 +1,15 @@
 """Cycles that fine-tune a tiny draft model, and when a local cluster runs them."""
 
 import pytest
-from paceline.config.learner import LearnerConfig
+from paceline.common.config.learner import LearnerConfig
+from paceline.drafters.versions.folder import LearningFolder
 from paceline.engine.loader.checkpoint.adapter import read_adapter
-from paceline.learner.cycle import run_cycle
-from paceline.learner.responses import HELD_OUT, TRAINING
-from paceline.learner.run import CacheSummary, Origin, Run
-from paceline.learner.serving import owning
-from paceline.learner_store.folder import LearningFolder
 from paceline.local.learning import learning_defaults
 from paceline.local.spec import ClusterSpec, Configurations
+from paceline.training.learner.cycle import run_cycle
+from paceline.training.learner.responses import HELD_OUT, TRAINING
+from paceline.training.learner.run import CacheSummary, Origin, Run
+from paceline.training.learner.serving import owning
 
 from tests.unit.learner.draft_models import publish, save_model, save_random_adapter
 from tests.unit.learner.kit import prompts, record

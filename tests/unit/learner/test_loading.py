@@ -11,15 +11,15 @@ from functools import partial
 
 import pytest
 import torch
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.errors import Unavailable
 from paceline.draft.engine_thread import EngineThread
 from paceline.draft.merged_copy import delete_abandoned_copies
 from paceline.draft.room import VersionSize
 from paceline.drafters.hidden.network import HiddenDrafter
+from paceline.drafters.versions.folder import LearningFolder
 from paceline.engine.backends.registry import select_backend
 from paceline.engine.torch_engine import TorchEngine
-from paceline.learner_store.folder import LearningFolder
-from paceline.types.errors import Unavailable
 
 from tests.unit.drafters.hidden_folder import demo_drafter
 from tests.unit.learner.draft_models import (

@@ -3,14 +3,14 @@
 from dataclasses import dataclass
 
 import pytest
-from paceline.config.learner import LearnerConfig
-from paceline.guardrails.state import Outcome, TrialState
-from paceline.learner.loop import NO_TENANTS, Learner
-from paceline.learner.responses import HELD_OUT, TRAINING
-from paceline.learner.run import CacheSummary, CycleResult, Origin, Run
-from paceline.learner.serving import owning
-from paceline.learner_store.folder import LearningFolder, checksum
-from paceline.types.errors import InvalidRequest, Unavailable
+from paceline.common.config.learner import LearnerConfig
+from paceline.common.types.errors import InvalidRequest, Unavailable
+from paceline.drafters.versions.folder import LearningFolder, checksum
+from paceline.speculation.guardrails.state import Outcome, TrialState
+from paceline.training.learner.loop import NO_TENANTS, Learner
+from paceline.training.learner.responses import HELD_OUT, TRAINING
+from paceline.training.learner.run import CacheSummary, CycleResult, Origin, Run
+from paceline.training.learner.serving import owning
 
 from tests.unit.learner.kit import prompts, record, states, version
 

@@ -4,13 +4,13 @@ import subprocess
 import sys
 
 import pytest
-from paceline.files import completions
-from paceline.learner_store.folder import LearningFolder
-from paceline.learner_store.state import LearningState
-from paceline.learner_store.traffic import list_traffic, prune_traffic, shortened
-from paceline.types.capabilities import Capabilities
-from paceline.types.params import SpeculationMode, SpeculationParams
-from paceline.types.requests import REPLAY_OF, Resume
+from paceline.common.files import completions
+from paceline.common.types.capabilities import Capabilities
+from paceline.common.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.requests import REPLAY_OF, Resume
+from paceline.drafters.versions.folder import LearningFolder
+from paceline.drafters.versions.state import LearningState
+from paceline.drafters.versions.traffic import list_traffic, prune_traffic, shortened
 
 from tests.unit.learner.kit import record
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, tokens_of

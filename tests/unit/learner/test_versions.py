@@ -3,10 +3,10 @@
 import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.guardrails.readings import Reading
-from paceline.guardrails.trial import VersionTrial
-from paceline.learner_store.folder import LearningFolder
-from paceline.learner_store.state import LearningState
+from paceline.drafters.versions.folder import LearningFolder
+from paceline.drafters.versions.state import LearningState
+from paceline.speculation.guardrails.readings import Reading
+from paceline.speculation.guardrails.trial import VersionTrial
 from paceline.speculation.steering import Scope, VersionOffer
 
 from tests.unit.learner.kit import states, version

@@ -3,12 +3,12 @@
 from collections import Counter
 
 import pytest
-from paceline.placement.fair_queue import FairQueue
-from paceline.placement.load import ITL_EXPIRY_S, Prefill, VerifierLoad
-from paceline.placement.start import LatencyTargets
-from paceline.placement.ticket import Ticket, Work
+from paceline.common.types.requests import Quota
+from paceline.router.placement.fair_queue import FairQueue
+from paceline.router.placement.load import ITL_EXPIRY_S, Prefill, VerifierLoad
+from paceline.router.placement.start import LatencyTargets
+from paceline.router.placement.ticket import Ticket, Work
 from paceline.speculation.cost import CostCurve
-from paceline.types.requests import Quota
 
 CURVE = CostCurve([(1, 0.02), (512, 0.512)])
 

@@ -10,12 +10,17 @@ from enum import Enum, auto
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.placement.fair_queue import MAX_LEAD_TOKENS, RESERVED_SLOT_INTERVAL, SHORT_REQUEST_TOKENS, FairQueue
-from paceline.placement.start import LatencyTargets
-from paceline.placement.ticket import Ticket, Work
+from paceline.common.types.requests import Quota, Request, Resume, SamplingRequest
+from paceline.router.placement.fair_queue import (
+    MAX_LEAD_TOKENS,
+    RESERVED_SLOT_INTERVAL,
+    SHORT_REQUEST_TOKENS,
+    FairQueue,
+)
+from paceline.router.placement.start import LatencyTargets
+from paceline.router.placement.ticket import Ticket, Work
 from paceline.router.preparation import estimate_max_work
 from paceline.text.encoding import NO_TEXTS, RequestTexts
-from paceline.types.requests import Quota, Request, Resume, SamplingRequest
 
 TOKEN_S = 0.01
 NUM_SLOTS = 8

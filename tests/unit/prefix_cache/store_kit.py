@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.store import Store
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.store import Store
 
 
 async def put(store: Store, key: bytes, payload: bytes = b"state") -> bool:

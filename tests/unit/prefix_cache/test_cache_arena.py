@@ -11,9 +11,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from paceline.prefix_cache.arena import Arena
-from paceline.prefix_cache.record import PAGE_BYTES, PAYLOAD_OFFSET, Record
-from paceline.prefix_cache.segment_folder import SUFFIX, SegmentFolder
+from paceline.cache.prefixes.arena import Arena
+from paceline.cache.prefixes.record import PAGE_BYTES, PAYLOAD_OFFSET, Record
+from paceline.cache.prefixes.segment_folder import SUFFIX, SegmentFolder
 
 KEY = b"k" * 32
 

@@ -6,22 +6,22 @@ import sys
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.prefix_cache.blocks import (
+from paceline.cache.prefixes.blocks import (
     HEADER_BYTES,
     CorruptRecordError,
     make_key,
     make_layout_digest,
     unseal,
 )
-from paceline.prefix_cache.record import PAGE_BYTES, PAYLOAD_OFFSET, Record, footprint
-from paceline.prefix_cache.store import RecordLocation
+from paceline.cache.prefixes.record import PAGE_BYTES, PAYLOAD_OFFSET, Record, footprint
+from paceline.cache.prefixes.store import RecordLocation
 
 from tests.waiting import PATIENCE_S
 
 LAYOUT = make_layout_digest("bfloat16", (3, 64), 4)
 KEY = make_key(b"c" * 32, LAYOUT)
 KEY_OF_A_PROMPT = """
-from paceline.prefix_cache.blocks import make_key, make_layout_digest
+from paceline.cache.prefixes.blocks import make_key, make_layout_digest
 from paceline.engine.kv_cache.prefix import hash_pages, make_salt
 
 *_, chain = hash_pages(make_salt("class", "tenant", page=16), range(64), page=16)

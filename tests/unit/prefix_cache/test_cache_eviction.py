@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.prefix_cache.eviction import GHOST_BUDGET_FACTOR, PROTECTED_FRACTION, EvictionPolicy
+from paceline.cache.prefixes.eviction import GHOST_BUDGET_FACTOR, PROTECTED_FRACTION, EvictionPolicy
 
 BUDGET = 20
 PROMPTS = st.lists(st.sampled_from("ab"), min_size=1, max_size=6).map("".join)

@@ -12,14 +12,14 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 
 import pytest
-from paceline.prefix_cache.arena import Arena
-from paceline.prefix_cache.disk_store import BACKOFF_S, DiskStore
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.record import PAGE_BYTES, Record
-from paceline.prefix_cache.redis_store import RedisBlockStore
-from paceline.prefix_cache.segment_folder import SegmentFolder
-from paceline.prefix_cache.store import RecordLocation, Store
-from paceline.prefix_cache.tiers import FREE, TieredCache
+from paceline.cache.prefixes.arena import Arena
+from paceline.cache.prefixes.disk_store import BACKOFF_S, DiskStore
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.record import PAGE_BYTES, Record
+from paceline.cache.prefixes.redis_store import RedisBlockStore
+from paceline.cache.prefixes.segment_folder import SegmentFolder
+from paceline.cache.prefixes.store import RecordLocation, Store
+from paceline.cache.prefixes.tiers import FREE, TieredCache
 
 from tests.redis_servers import redis_client, redis_server
 from tests.unit.prefix_cache.test_cache_tiers import KEYS, LINKS, RECORDS, VALUES, Clock, DictStore, payloads

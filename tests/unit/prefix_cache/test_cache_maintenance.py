@@ -5,11 +5,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from paceline.prefix_cache import maintenance
-from paceline.prefix_cache.blocks import make_key
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.segment_folder import SUFFIX, SegmentFolder
-from paceline.types.errors import InvalidRequest
+from paceline.cache.prefixes import maintenance
+from paceline.cache.prefixes.blocks import make_key
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.segment_folder import SUFFIX, SegmentFolder
+from paceline.common.types.errors import InvalidRequest
 
 BUDGET = 1 << 20
 KEYS = [make_key(bytes([number]) * 32, b"layout") for number in range(40)]

@@ -4,9 +4,9 @@ import mmap
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.prefix_cache.arena import Arena
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.record import PAGE_BYTES, Link, Record, footprint
+from paceline.cache.prefixes.arena import Arena
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.record import PAGE_BYTES, Link, Record, footprint
 
 BUDGET, QUOTA = 12 * PAGE_BYTES, 7 * PAGE_BYTES
 STEPS = st.lists(

@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
 import pytest
-from paceline.prefix_cache.arena import Arena
-from paceline.prefix_cache.blocks import make_key, make_layout_digest
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.record import Link, Record, footprint
-from paceline.prefix_cache.tier import CHECKED_KEYS, PAUSE_S, Tier
-from paceline.prefix_cache.tiers import FREE, MAX_PROBE_INTERVAL_S, PrefixMatch, Price, TieredCache, WritePolicy
-from paceline.types.workers import CacheTier
+from paceline.cache.prefixes.arena import Arena
+from paceline.cache.prefixes.blocks import make_key, make_layout_digest
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.record import Link, Record, footprint
+from paceline.cache.prefixes.tier import CHECKED_KEYS, PAUSE_S, Tier
+from paceline.cache.prefixes.tiers import FREE, MAX_PROBE_INTERVAL_S, PrefixMatch, Price, TieredCache, WritePolicy
+from paceline.common.types.workers import CacheTier
 
 from tests.waiting import FOREVER_S, bounded, until
 

@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from paceline.prefix_cache.blocks import CorruptRecordError, make_key
-from paceline.prefix_cache.disk_store import BACKOFF_S, MAX_INDEX_BATCH, SCAN_INTERVAL_S, DiskStore
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.segment_folder import METADATA_FILE, SUFFIX, SegmentFolder
-from paceline.prefix_cache.store import Index, RecordLocation, Store
+from paceline.cache.prefixes.blocks import CorruptRecordError, make_key
+from paceline.cache.prefixes.disk_store import BACKOFF_S, MAX_INDEX_BATCH, SCAN_INTERVAL_S, DiskStore
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.segment_folder import METADATA_FILE, SUFFIX, SegmentFolder
+from paceline.cache.prefixes.store import Index, RecordLocation, Store
 
 from tests.unit.prefix_cache.store_kit import fetch, put
 from tests.waiting import PATIENCE_S, bounded, until

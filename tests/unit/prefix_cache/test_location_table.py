@@ -3,8 +3,8 @@
 import random
 
 import pytest
-from paceline.prefix_cache.location_table import LocationTable
-from paceline.prefix_cache.store import RecordLocation
+from paceline.cache.prefixes.location_table import LocationTable
+from paceline.cache.prefixes.store import RecordLocation
 
 FOLDER_ID = 2**64 - 1
 

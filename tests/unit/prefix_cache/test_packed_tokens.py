@@ -4,7 +4,7 @@ import struct
 from array import array
 
 import pytest
-from paceline.types.packed_tokens import leading, pack_tokens, token_view, with_packed
+from paceline.common.types.packed_tokens import leading, pack_tokens, token_view, with_packed
 
 TOKENS = (0, 7, 255, 200_000, 2**31 - 1)
 PACKED = struct.pack("<5I", *TOKENS)

@@ -5,11 +5,11 @@ import random
 from dataclasses import replace
 
 import pytest
+from paceline.common.types.images import ImageSpan
+from paceline.common.types.prefix_memo import RUN_TOKENS, PrefixMemo
 from paceline.engine.kv_cache.block_layout import BlockLayout, LayerGroup, Part
 from paceline.engine.kv_cache.prefix import hash_pages, hash_prompt
-from paceline.placement.affinity import prefix_hashes
-from paceline.types.images import ImageSpan
-from paceline.types.prefix_memo import RUN_TOKENS, PrefixMemo
+from paceline.router.placement.affinity import prefix_hashes
 from paceline.verifier.ledger import SessionLedger
 from paceline.verifier.tiers.chain import Chain
 

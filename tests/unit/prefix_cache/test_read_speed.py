@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
-from paceline.prefix_cache.read_speed import BATCH_S, MAX_BATCH_BYTES, MAX_DEPTH, ReadSpeed
+from paceline.cache.prefixes.read_speed import BATCH_S, MAX_BATCH_BYTES, MAX_DEPTH, ReadSpeed
 
 RECORD_BYTES = 1 << 20
 

@@ -6,13 +6,13 @@ import random
 from contextlib import suppress
 
 import pytest
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.redis_store import RedisBlockStore
+from paceline.common.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX, Keyspace
+from paceline.common.redis_client.shared_hash import RedisHash
+from paceline.common.runtime.rpc.trust import OPEN
+from paceline.common.types.workers import Member, Side
 from paceline.discovery.heartbeats import HeartbeatRegistry
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.redis_store import RedisBlockStore
-from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX, Keyspace
-from paceline.redis_client.shared_hash import RedisHash
-from paceline.runtime.rpc.trust import OPEN
-from paceline.types.workers import Member, Side
 from redis.crc import key_slot
 
 from bench.lib.redis_shards import NUM_SHARDS, initial_shard

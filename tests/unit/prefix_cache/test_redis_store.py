@@ -8,12 +8,12 @@ import time
 
 import psutil
 import pytest
-from paceline.prefix_cache.blocks import CorruptRecordError
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
-from paceline.prefix_cache.store import RecordLocation
-from paceline.redis_client.client import RedisClient
-from paceline.redis_client.keyspace import LOCATION_PREFIX, RECORD_PREFIX, Keyspace
+from paceline.cache.prefixes.blocks import CorruptRecordError
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.redis_store import RedisBlockStore, RedisIndex
+from paceline.cache.prefixes.store import RecordLocation
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.redis_client.keyspace import LOCATION_PREFIX, RECORD_PREFIX, Keyspace
 
 from tests.redis_servers import redis_client, redis_server, run_command
 from tests.unit.prefix_cache.store_kit import fetch, put

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.prefix_cache.record import PAGE_BYTES, Record
-from paceline.prefix_cache.segment_folder import (
+from paceline.cache.prefixes.record import PAGE_BYTES, Record
+from paceline.cache.prefixes.segment_folder import (
     MAX_REMOVED_SEGMENTS,
     METADATA_FILE,
     QUOTA_RETRY_S,
@@ -27,8 +27,8 @@ RECORD = b"r" * 100
 WRITER = """
 import sys
 from pathlib import Path
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.segment_folder import SegmentFolder
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.segment_folder import SegmentFolder
 folder = SegmentFolder(Path(sys.argv[1]), budget_bytes=int(sys.argv[2]))
 for number in range(3):
     folder.append(Record.of(bytes([number]) * 32, b"of another process"))

@@ -8,17 +8,17 @@ from pathlib import Path
 from typing import Any
 
 from click.testing import CliRunner, Result
-from paceline.audit.reading import AuditedResponse, find_responses
 from paceline.cli.main import paceline
-from paceline.config.common import Telemetry
-from paceline.config.router import AuditConfig
+from paceline.common.config.common import Telemetry
+from paceline.common.config.router import AuditConfig
+from paceline.common.types.capabilities import Capabilities
+from paceline.common.types.errors import NotFound
+from paceline.router.audit.reading import AuditedResponse, find_responses
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN
 from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans
-from paceline.types.capabilities import Capabilities
-from paceline.types.errors import NotFound
 from paceline_client import AsyncClient
 
 from tests.unit.router.router_kit import cluster

@@ -2,7 +2,7 @@
 
 import json
 
-from paceline.files.prompts import load_prompts
+from paceline.common.files.prompts import load_prompts
 
 from tests.unit.provenance.kit import ended, run, watched
 from tests.unit.provenance.test_audit_queries import session, write_files

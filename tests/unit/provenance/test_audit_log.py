@@ -12,17 +12,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paceline.audit.chain import ChainHead, list_log_files
-from paceline.audit.retention import DAY_S, clean_up
-from paceline.audit.verification import verify
-from paceline.audit.writer import MAX_PENDING, AuditWriter
-from paceline.config.router import AuditConfig
+from paceline.common.config.router import AuditConfig
+from paceline.common.types.errors import DeadlineExceeded, InvalidRequest, Unavailable
+from paceline.common.types.facts import RequestFact
+from paceline.common.types.messages import NO_TRACE
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import Request
 from paceline.router.audit import MAX_REJECTIONS_PER_MINUTE, Auditor
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, Unavailable
-from paceline.types.facts import RequestFact
-from paceline.types.messages import NO_TRACE
-from paceline.types.params import SamplingParams
-from paceline.types.requests import Request
+from paceline.router.audit.chain import ChainHead, list_log_files
+from paceline.router.audit.retention import DAY_S, clean_up
+from paceline.router.audit.verification import verify
+from paceline.router.audit.writer import MAX_PENDING, AuditWriter
 
 from tests.unit.telemetry.telemetry_kit import completed, fact
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until

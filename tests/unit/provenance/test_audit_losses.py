@@ -9,13 +9,13 @@ import time
 from pathlib import Path
 
 import pytest
-from paceline.audit.anchors import Expiry, append_anchor, append_expired, read_anchors, read_expired
-from paceline.audit.chain import ChainHead, is_being_written, list_log_files
-from paceline.audit.retention import DAY_S, clean_up
-from paceline.audit.verification import verify
-from paceline.audit.writer import AuditWriter
-from paceline.config.router import AuditConfig
-from paceline.types.errors import Unavailable
+from paceline.common.config.router import AuditConfig
+from paceline.common.types.errors import Unavailable
+from paceline.router.audit.anchors import Expiry, append_anchor, append_expired, read_anchors, read_expired
+from paceline.router.audit.chain import ChainHead, is_being_written, list_log_files
+from paceline.router.audit.retention import DAY_S, clean_up
+from paceline.router.audit.verification import verify
+from paceline.router.audit.writer import AuditWriter
 
 from tests.unit.provenance.kit import run
 from tests.unit.provenance.test_audit_log import ROUND, Disk, auditor_with_session, findings, writer_of

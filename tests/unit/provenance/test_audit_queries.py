@@ -6,23 +6,23 @@ import time
 from contextlib import suppress
 
 import pytest
-from paceline.audit.chain import ChainHead, list_log_files
-from paceline.audit.index import index_path, load_index
-from paceline.audit.reading import Search, find_responses
-from paceline.audit.records import SessionRecords
-from paceline.audit.retention import clean_up
-from paceline.audit.writer import AuditWriter
 from paceline.cli.provenance import render
 from paceline.cli.provenance.replay import replay
-from paceline.config.common import Tls
-from paceline.config.router import AuditConfig
+from paceline.common.config.common import Tls
+from paceline.common.config.router import AuditConfig
+from paceline.common.runtime.rpc.certificates import Certificates
+from paceline.common.types.errors import NotFound
+from paceline.common.types.facts import RequestFact
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import REPLAY_CONTENT, Request
+from paceline.router.audit.chain import ChainHead, list_log_files
+from paceline.router.audit.index import index_path, load_index
+from paceline.router.audit.reading import Search, find_responses
+from paceline.router.audit.records import SessionRecords
+from paceline.router.audit.retention import clean_up
+from paceline.router.audit.writer import AuditWriter
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.tenants.auth import OPEN
-from paceline.runtime.rpc.certificates import Certificates
-from paceline.types.errors import NotFound
-from paceline.types.facts import RequestFact
-from paceline.types.params import SamplingParams
-from paceline.types.requests import REPLAY_CONTENT, Request
 from paceline_client import Client, InvalidRequestError, Speculation
 
 from tests.pki import Authority

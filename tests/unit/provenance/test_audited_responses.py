@@ -6,17 +6,17 @@ from contextlib import aclosing
 from pathlib import Path
 
 import pytest
-from paceline.audit.chain import list_log_files, read_log_lines
-from paceline.audit.reading import find_responses
-from paceline.audit.records import hash_tokens, sampling_options
 from paceline.cli.provenance.replay import _request_arguments, replay
-from paceline.config.loading import load
-from paceline.config.router import RouterConfig
+from paceline.common.config.loading import load
+from paceline.common.config.router import RouterConfig
+from paceline.common.types import wire
+from paceline.common.types.errors import NotFound
+from paceline.common.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
+from paceline.common.types.requests import Committed, Resume, Started
 from paceline.router.audit import redacted_config
-from paceline.types import wire
-from paceline.types.errors import NotFound
-from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
-from paceline.types.requests import Committed, Resume, Started
+from paceline.router.audit.chain import list_log_files, read_log_lines
+from paceline.router.audit.reading import find_responses
+from paceline.router.audit.records import hash_tokens, sampling_options
 from paceline_client import Client, InvalidRequestError, Speculation
 from paceline_client._options import build_request
 

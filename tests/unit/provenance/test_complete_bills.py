@@ -9,12 +9,12 @@ import time
 from datetime import UTC, datetime
 
 import pytest
-from paceline.audit.anchors import append_anchor
-from paceline.audit.chain import NAME_TIME, ChainHead, is_being_written, list_log_files
-from paceline.audit.retention import DAY_S, clean_up
-from paceline.config.router import AuditConfig
+from paceline.common.config.router import AuditConfig
+from paceline.common.types.errors import Unavailable
 from paceline.router.audit import MAX_BLOCKED_S
-from paceline.types.errors import Unavailable
+from paceline.router.audit.anchors import append_anchor
+from paceline.router.audit.chain import NAME_TIME, ChainHead, is_being_written, list_log_files
+from paceline.router.audit.retention import DAY_S, clean_up
 
 from tests.skipping_loop import SkippingLoop
 from tests.unit.provenance.kit import run, watched

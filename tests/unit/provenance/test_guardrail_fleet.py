@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from aiohttp import test_utils, web
 from paceline.cli.operations.status import guardrail_lines
-from paceline.config.router import RouterConfig
-from paceline.guardrails.rules import describe_refusal, read_rules
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.requests import Committed
 from paceline.router.serve.checks import check_config
 from paceline.router.state_stores import redis_stores
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SpeculationMode, SpeculationParams
-from paceline.types.requests import Committed
+from paceline.speculation.guardrails.rules import describe_refusal, read_rules
 
 from tests.redis_servers import redis_client, run_command, state_server
 from tests.unit.router.router_kit import ask, cluster, collect

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import yaml
 from aiohttp import test_utils, web
-from paceline.audit.reading import read_responses
-from paceline.guardrails.guardrails import Guardrails
-from paceline.guardrails.readings import Reading
-from paceline.guardrails.rules import RuleBook
+from paceline.router.audit.reading import read_responses
 from paceline.router.metrics import RouterMetrics
+from paceline.speculation.guardrails.guardrails import Guardrails
+from paceline.speculation.guardrails.readings import Reading
+from paceline.speculation.guardrails.rules import RuleBook
 from paceline.speculation.steering import Restriction, Scope
 from paceline.telemetry import names
 from paceline.telemetry.registry import MetricRegistry

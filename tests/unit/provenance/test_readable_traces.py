@@ -6,18 +6,18 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
-from paceline.config.common import Telemetry
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
+from paceline.common.config.common import Telemetry
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
+from paceline.common.types.facts import DRAINING
+from paceline.common.types.messages import Trace
+from paceline.common.types.requests import Committed, Resume
 from paceline.telemetry import names
 from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.telemetry.stretch import Stretch
 from paceline.telemetry.traced_tokens import Transcriber, read_tokens, stretch_attributes
 from paceline.text.codec import TextCodec
-from paceline.types.facts import DRAINING
-from paceline.types.messages import Trace
-from paceline.types.requests import Committed, Resume
 from paceline_client import Speculation
 
 from tests.scripted_model import Script, frontend, scripted_workers

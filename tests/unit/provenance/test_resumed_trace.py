@@ -2,7 +2,7 @@
 
 import asyncio
 
-from paceline.config.common import Telemetry
+from paceline.common.config.common import Telemetry
 from paceline.telemetry import names
 from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans

@@ -11,18 +11,18 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
-from paceline.audit.reading import find_responses
-from paceline.config.common import Telemetry
+from paceline.common.config.common import Telemetry
+from paceline.common.runtime.rpc.certificates import Certificates
+from paceline.common.types.errors import Unavailable
+from paceline.common.types.facts import VerifierChange
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import Resume
+from paceline.router.audit.reading import find_responses
 from paceline.router.headers import parse_baggage
-from paceline.runtime.rpc.certificates import Certificates
 from paceline.telemetry import names
 from paceline.telemetry.provider import extract, is_sampled, setup
 from paceline.telemetry.round_spans import TAIL_ROUNDS
 from paceline.telemetry.router_spans import OtelRouterSpans
-from paceline.types.errors import Unavailable
-from paceline.types.facts import VerifierChange
-from paceline.types.params import SamplingParams
-from paceline.types.requests import Resume
 from paceline_client import Generation, Speculation
 
 from tests.pki import Authority

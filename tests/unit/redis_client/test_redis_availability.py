@@ -4,8 +4,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from paceline.redis_client.availability import unavailable_by_use
-from paceline.redis_client.client import RedisClient
+from paceline.common.redis_client.availability import unavailable_by_use
+from paceline.common.redis_client.client import RedisClient
 
 from tests.redis_deployments import Fault, cluster, free_endpoints, nodes_at
 from tests.redis_servers import redis_server

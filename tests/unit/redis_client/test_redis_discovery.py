@@ -10,12 +10,12 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
-from paceline.redis_client.address import Address, ServerRejectedError
-from paceline.redis_client.client import RedisClient
-from paceline.redis_client.discovery import check_version, discover, warnings
-from paceline.types.errors import InvalidRequest
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.redis_store import RedisBlockStore, RedisIndex
+from paceline.common.redis_client.address import Address, ServerRejectedError
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.redis_client.discovery import check_version, discover, warnings
+from paceline.common.types.errors import InvalidRequest
 
 from tests.redis_servers import redis_client, redis_server
 from tests.socket_servers import listening, self_signed

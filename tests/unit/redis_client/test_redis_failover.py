@@ -9,16 +9,16 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
-from paceline.config.common import RedisRegistry
+from paceline.cache.prefixes.continuations import Continuation, ContinuationScope, make_context_digests
+from paceline.cache.prefixes.redis_store import RedisBlockStore
+from paceline.common.config.common import RedisRegistry
+from paceline.common.redis_client.address import Address
+from paceline.common.redis_client.locator import Location
+from paceline.common.redis_client.shared_hash import RedisHash
+from paceline.common.runtime.rpc.trust import OPEN
+from paceline.common.types.workers import Member, Side
 from paceline.discovery.heartbeats import members, open_registry
-from paceline.prefix_cache.continuations import Continuation, ContinuationScope, make_context_digests
-from paceline.prefix_cache.redis_store import RedisBlockStore
-from paceline.redis_client.address import Address
-from paceline.redis_client.locator import Location
-from paceline.redis_client.shared_hash import RedisHash
 from paceline.router.affinity_index import AffinityIndex
-from paceline.runtime.rpc.trust import OPEN
-from paceline.types.workers import Member, Side
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS
 
 from tests.redis_deployments import (

@@ -5,8 +5,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from paceline.redis_client.local_server import LocalRedisServer, find_program
-from paceline.types.errors import Unavailable
+from paceline.common.redis_client.local_server import LocalRedisServer, find_program
+from paceline.common.types.errors import Unavailable
 
 from tests.redis_servers import program, redis_client, redis_server, run_command
 from tests.waiting import bounded, until
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.e2e
 
 OWNER = """
 import asyncio
-from paceline.redis_client.local_server import LocalRedisServer
+from paceline.common.redis_client.local_server import LocalRedisServer
 
 async def main():
     server = await LocalRedisServer.start(max_bytes=1 << 24)

@@ -8,14 +8,14 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
-from paceline.config.base import StrictConfig
-from paceline.config.loading import load
-from paceline.config.router import RouterConfig
-from paceline.prefix_cache.redis_store import RedisBlockStore
-from paceline.redis_client.address import Address
-from paceline.redis_client.url import parse_redis_url
+from paceline.cache.prefixes.redis_store import RedisBlockStore
+from paceline.common.config.base import StrictConfig
+from paceline.common.config.loading import load
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.address import Address
+from paceline.common.redis_client.url import parse_redis_url
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.audit import redacted_config
-from paceline.types.errors import InvalidRequest
 
 from tests.redis_servers import redis_client, redis_server
 from tests.unit.prefix_cache.store_kit import put

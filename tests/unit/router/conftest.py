@@ -1,7 +1,7 @@
 from contextlib import closing
 
 import pytest
-from paceline.runtime.machine.ports import Reservation
+from paceline.common.runtime.machine.ports import Reservation
 
 
 @pytest.fixture

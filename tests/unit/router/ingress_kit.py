@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
-from paceline.runtime.rpc.server import WorkerServer
-from paceline.types import wire
-from paceline.types.capabilities import Capabilities
-from paceline.types.messages import (
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.types import wire
+from paceline.common.types.capabilities import Capabilities
+from paceline.common.types.messages import (
     PROTOCOL_VERSION,
     SAMPLER_VERSION,
     Finish,

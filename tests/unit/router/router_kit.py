@@ -6,10 +6,10 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.requests import Committed, Completed, Event, Request, SamplingRequest
 from paceline.router.router import Router
 from paceline.router.spans import RouterSpans
-from paceline.types.requests import Committed, Completed, Event, Request, SamplingRequest
 
 from tests.unit.router.router_workers import Scripted, ScriptedDraft, ScriptedVerifier
 from tests.waiting import PATIENCE_S, PATIENT_ROUTER, until

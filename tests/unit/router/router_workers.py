@@ -8,12 +8,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import grpc
-from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.runtime.rpc.server import CHANNEL_OPTIONS
-from paceline.text import codec as text
-from paceline.types import wire
-from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
-from paceline.types.messages import (
+from paceline.common.runtime.rpc.server import CHANNEL_OPTIONS
+from paceline.common.types import wire
+from paceline.common.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
+from paceline.common.types.messages import (
     PROTOCOL_VERSION,
     DraftResult,
     Fence,
@@ -29,6 +27,8 @@ from paceline.types.messages import (
     Verdict,
     VerifyResult,
 )
+from paceline.engine.fake.tokenizer import fake_tokenizer_files
+from paceline.text import codec as text
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import draft_pb2_grpc as draft_grpc

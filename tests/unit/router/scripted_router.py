@@ -6,16 +6,9 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.router.chat.turn import ChatTurn
-from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.router.validation import DEFAULT_CONTEXT_LENGTH
-from paceline.text.chat_format import ChatFormat
-from paceline.text.codec import TextCodec
-from paceline.text.output_processor import TokenReader
-from paceline.types.messages import Finish, FinishReason, RoundStats, TokenLogprobs, TokenSource, Verdict
-from paceline.types.params import SamplingParams
-from paceline.types.requests import (
+from paceline.common.types.messages import Finish, FinishReason, RoundStats, TokenLogprobs, TokenSource, Verdict
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import (
     Chunk,
     Committed,
     Completed,
@@ -26,6 +19,13 @@ from paceline.types.requests import (
     StreamEvent,
     Waits,
 )
+from paceline.engine.fake.tokenizer import fake_tokenizer_files
+from paceline.router.chat.turn import ChatTurn
+from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.router.validation import DEFAULT_CONTEXT_LENGTH
+from paceline.text.chat_format import ChatFormat
+from paceline.text.codec import TextCodec
+from paceline.text.output_processor import TokenReader
 
 MODEL = Model("fake", "f" * 64, "c" * 64, 4096, ("ngram",), verifiers=1, drafts=1)
 STOPPED = Finish(FinishReason.STOP, stop_token_id=2)

@@ -7,16 +7,16 @@ import threading
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 
-from paceline.config.router import RouterConfig
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.cache.prefixes.blocks import make_key
+from paceline.cache.prefixes.tiers import TieredCache
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.verifier import TargetEngineConfig, VerifierConfig
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.types.requests import Request, SamplingRequest
 from paceline.engine.assembly import LoadedEngine
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.kv_cache.prefix import hash_pages, make_salt
-from paceline.prefix_cache.blocks import make_key
-from paceline.prefix_cache.tiers import TieredCache
 from paceline.router.router import Router
-from paceline.runtime.rpc.server import WorkerServer
-from paceline.types.requests import Request, SamplingRequest
 from paceline.verifier import assembly
 from paceline.verifier.native.block_cache import block_layout
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to

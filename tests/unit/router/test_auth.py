@@ -7,11 +7,11 @@ import os
 from pathlib import Path
 
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.machine.ports import is_loopback
+from paceline.common.types.errors import InvalidRequest, Unauthenticated
+from paceline.common.types.requests import Quota
 from paceline.router.tenants.auth import ANONYMOUS, OPEN, AllowedHosts, Caller, load_keys
-from paceline.runtime.machine.ports import is_loopback
-from paceline.types.errors import InvalidRequest, Unauthenticated
-from paceline.types.requests import Quota
 
 from tests.waiting import until
 

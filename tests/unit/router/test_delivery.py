@@ -8,11 +8,11 @@ from dataclasses import FrozenInstanceError, replace
 
 import grpc
 import pytest
+from paceline.common.types.requests import Chunk, Delivery, Request, SamplingRequest
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN
-from paceline.types.requests import Chunk, Delivery, Request, SamplingRequest
 from paceline.v1 import generation_pb2, generation_pb2_grpc
 from paceline_client import AsyncClient, StreamClosedError
 from paceline_client.transport import ROUNDS_KEY

@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
+from paceline.common.types.errors import Unavailable
+from paceline.common.types.messages import TokenSource, Verdict
+from paceline.common.types.requests import MAX_CHUNK_ROUNDS, Chunk, Committed, Completed, Delivery, Started
 from paceline.router.event_queue import HIGH_WATERMARK, LOW_WATERMARK, EventQueue
-from paceline.types.errors import Unavailable
-from paceline.types.messages import TokenSource, Verdict
-from paceline.types.requests import MAX_CHUNK_ROUNDS, Chunk, Committed, Completed, Delivery, Started
 
 from tests.unit.router.scripted_router import STOPPED
 

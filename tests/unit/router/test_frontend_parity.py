@@ -17,13 +17,13 @@ import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2_grpc
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
+from paceline.common.runtime.rpc.calls import MAX_DETAILS_CHARS
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.router.validation import MAX_ITEMS
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
-from paceline.runtime.rpc.calls import MAX_DETAILS_CHARS
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc

@@ -6,8 +6,8 @@ import time
 from contextlib import asynccontextmanager
 
 import pytest
-from paceline.config.router import RouterConfig
-from paceline.types.response_ids import possible_request_ids
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.response_ids import possible_request_ids
 
 from tests.http_clients import plain_http_client
 from tests.scripted_model import Script, running_replica, scripted_cluster, scripted_workers

@@ -8,12 +8,12 @@ from typing import Any
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
+from paceline.common.runtime.rpc.status import RETRY_AFTER_KEY
+from paceline.common.types import errors
+from paceline.common.types.params import SpeculationMode, VerificationMode
+from paceline.common.types.requests import Quota, Resume
 from paceline.router.grpc.service import SERVICE_NAME, GenerationService, grpc_ingress
 from paceline.router.tenants.auth import OPEN, Caller, Keys
-from paceline.runtime.rpc.status import RETRY_AFTER_KEY
-from paceline.types import errors
-from paceline.types.params import SpeculationMode, VerificationMode
-from paceline.types.requests import Quota, Resume
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc

@@ -14,11 +14,11 @@ from pathlib import Path
 import grpc
 import psutil
 import pytest
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.runtime.programs.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
+from paceline.common.runtime.programs.process import ReadyLine, parse_ready
+from paceline.common.runtime.programs.reaper import MARKER_VARIABLE
 from paceline.router.serve.ray_environment import MAX_LOG_BYTES
-from paceline.runtime.machine.ports import Reservation
-from paceline.runtime.programs.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
-from paceline.runtime.programs.process import ReadyLine, parse_ready
-from paceline.runtime.programs.reaper import MARKER_VARIABLE
 from paceline.telemetry.metrics import FIRST_TOKEN
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation

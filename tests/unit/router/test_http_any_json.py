@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from paceline.types.errors import InvalidRequest
+from paceline.common.types.errors import InvalidRequest
 
 from tests.acceptance.hostile.bodies import VALID_BODIES
 from tests.unit.router.test_http_api_table import COMMON, ENDPOINTS, rows

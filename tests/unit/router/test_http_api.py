@@ -9,14 +9,14 @@ from typing import Any
 
 import openai
 import pytest
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
+from paceline.common.types import errors
+from paceline.common.types.messages import Finish, FinishReason
+from paceline.common.types.params import SpeculationMode
+from paceline.common.types.requests import Quota
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN, Caller, Keys
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
-from paceline.types import errors
-from paceline.types.messages import Finish, FinishReason
-from paceline.types.params import SpeculationMode
-from paceline.types.requests import Quota
 
 from tests.http_clients import plain_http_client
 from tests.unit.router.scripted_router import ScriptedRouter

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.http.anthropic import request as anthropic
 from paceline.router.http.requests import CHAT_FIELDS, COMPLETION_FIELDS, parse_chat, parse_completion
 from paceline.router.http.responses import request as responses
-from paceline.types.errors import InvalidRequest
 
 TABLES = Path(__file__).parents[3] / "docs" / "api.md"
 _ROW = re.compile(r"\| `(\w+)` \| `(.+?)` \| (accepted|rejected) \| .*\|")

@@ -9,12 +9,12 @@ from typing import Any
 
 import httpx
 import pytest
+from paceline.common.runtime.strict_json import MAX_DEPTH
+from paceline.common.types.errors import InvalidRequest, Overloaded
 from paceline.router.http.app import http_app
 from paceline.router.http.body import INFLATE_BYTES, MAX_BODY_BYTES, SMALL_BODY_BYTES, BodyReader
 from paceline.router.tenants.auth import OPEN
-from paceline.runtime.strict_json import MAX_DEPTH
 from paceline.text.pool import TextPool
-from paceline.types.errors import InvalidRequest, Overloaded
 from starlette.requests import Request
 
 from tests.unit.router.scripted_router import ScriptedRouter

@@ -7,9 +7,9 @@ from typing import Any
 
 import openai
 import pytest
-from paceline.types.errors import Overloaded
-from paceline.types.messages import RoundStats, TokenSource, Verdict
-from paceline.types.requests import Chunk, Committed, Completed, Request, Started, StreamEvent
+from paceline.common.types.errors import Overloaded
+from paceline.common.types.messages import RoundStats, TokenSource, Verdict
+from paceline.common.types.requests import Chunk, Committed, Completed, Request, Started, StreamEvent
 
 from tests.unit.router.scripted_router import MODEL, STOPPED, ScriptedRouter
 from tests.unit.router.test_http_api import TEXT, client_of

@@ -4,11 +4,11 @@ import json
 from typing import Any
 
 import pytest
+from paceline.common.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.params import MAX_GRAMMAR_CHARS, Grammar, GrammarKind
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.grammar import make_grammars
 from paceline.router.http.requests import parse_chat, parse_completion
-from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.params import MAX_GRAMMAR_CHARS, Grammar, GrammarKind
 
 COMPLETION = {"prompt": "x"}
 CHAT = {"messages": [{"role": "user", "content": "x"}]}

@@ -1,9 +1,9 @@
 """Log probabilities match vLLM's format, except that tokens with identical text do not overwrite each other."""
 
 import pytest
+from paceline.common.types.messages import TokenLogprobs
 from paceline.router.http.logprobs import TokenCursor, chat_logprobs, completion_logprobs, prompt_logprobs
 from paceline.text.output_processor import BYTE_SYMBOLS
-from paceline.types.messages import TokenLogprobs
 
 from tests.unit.text.tokenizers_kit import KINDS
 

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from paceline.common.types.messages import RoundStats
+from paceline.common.types.requests import Chunk, Completed, Request, Started
 from paceline.router.http.metrics import ContributingModels, record, speculative_decoding
-from paceline.types.messages import RoundStats
-from paceline.types.requests import Chunk, Completed, Request, Started
 
 from tests.unit.router.scripted_router import ROUNDS, STOPPED, Round, ScriptedRouter
 

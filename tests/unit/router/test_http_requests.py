@@ -3,9 +3,9 @@
 from typing import Any
 
 import pytest
+from paceline.common.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.params import SpeculationMode, VerificationMode
 from paceline.router.http.requests import COMPLETION_MAX_TOKENS, parse_chat, parse_completion
-from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.params import SpeculationMode, VerificationMode
 
 COMPLETION = {"prompt": "x"}
 CHAT = {"messages": [{"role": "user", "content": "x"}]}

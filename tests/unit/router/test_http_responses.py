@@ -5,14 +5,14 @@ from typing import Any
 import openai
 import pytest
 from openai.types.responses import ResponseStreamEvent
+from paceline.common.types import errors
+from paceline.common.types.messages import Finish, FinishReason
+from paceline.common.types.params import Grammar, GrammarKind
+from paceline.common.types.requests import Event
 from paceline.router.http.completions import CompletionBuilder
 from paceline.router.http.requests import parse_chat
 from paceline.router.http.responses.builder import ResponseBuilder
 from paceline.router.http.responses.request import parse_response
-from paceline.types import errors
-from paceline.types.messages import Finish, FinishReason
-from paceline.types.params import Grammar, GrammarKind
-from paceline.types.requests import Event
 from pydantic import TypeAdapter
 
 from tests.unit.router.scripted_router import ScriptedRouter

@@ -7,16 +7,16 @@ from typing import Any
 import openai
 import pytest
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
-from paceline.router.http.requests import parse_chat
-from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.messages import Finish, FinishReason
-from paceline.types.params import MAX_GRAMMAR_CHARS, GrammarKind
-from paceline.types.requests import (
+from paceline.common.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.messages import Finish, FinishReason
+from paceline.common.types.params import MAX_GRAMMAR_CHARS, GrammarKind
+from paceline.common.types.requests import (
     MessageBody,
     Toolbox,
     ToolCall,
     ToolResult,
 )
+from paceline.router.http.requests import parse_chat
 
 from tests.unit.router.scripted_router import MARKERS, FixedTextRouter, ScriptedRouter
 from tests.unit.router.test_http_api import client_of

@@ -6,12 +6,12 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import openai
 import pytest
-from paceline.audit.reading import find_responses
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import Conflict
+from paceline.router.audit.reading import find_responses
 from paceline.router.http.idempotency import Attempt
 from paceline.router.http.storage.service import Storage
 from paceline.router.tenants.auth import ANONYMOUS, Caller, Keys, _digest
-from paceline.types.errors import Conflict
 from redis.asyncio import Redis
 
 from tests.http_clients import plain_http_client

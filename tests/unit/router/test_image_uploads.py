@@ -5,12 +5,12 @@ import struct
 import zlib
 
 import pytest
+from paceline.common.types.errors import DeadlineExceeded, InvalidRequest, Unavailable
+from paceline.common.types.images import ImageSpan, ImageSupport, ImageTokens, PromptImage, SourceImage
+from paceline.common.types.workers import VerifierInfo
 from paceline.router.images.uploads import AVOID_S, ImageUploads
 from paceline.router.rounds.workers.table import Workers
 from paceline.text.pool import TextPool
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, Unavailable
-from paceline.types.images import ImageSpan, ImageSupport, ImageTokens, PromptImage, SourceImage
-from paceline.types.workers import VerifierInfo
 from PIL import Image
 
 from bench.lib.pictures import file_of

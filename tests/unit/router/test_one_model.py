@@ -5,8 +5,8 @@ from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 
 import pytest
-from paceline.types.errors import Unavailable
-from paceline.types.requests import Committed, Resume, Started
+from paceline.common.types.errors import Unavailable
+from paceline.common.types.requests import Committed, Resume, Started
 from paceline_client import AsyncClient, ConnectionLostError, RetryPolicy
 
 from tests.scripted_model import frontend

@@ -6,14 +6,14 @@ from contextlib import asynccontextmanager
 
 import httpx
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.autoscaler.kubernetes.scraping import ActivityTracker
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import Overloaded
 from paceline.router.http.app import http_app
 from paceline.router.keep_alive import keeping_alive
 from paceline.router.metrics import RouterMetrics
 from paceline.router.tenants.auth import OPEN
-from paceline.scaling.autoscaler.scraping import ActivityTracker
 from paceline.telemetry.registry import MetricRegistry
-from paceline.types.errors import Overloaded
 
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed
 from tests.unit.router.router_workers import ScriptedVerifier, VerifierScript

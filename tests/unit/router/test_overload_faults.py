@@ -6,15 +6,15 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import Leaving, Overloaded, StaleLease
+from paceline.common.types.requests import Budget, Quota, Resume, Started
 from paceline.router.metrics import RouterMetrics
 from paceline.router.serve.checks import check_config
 from paceline.telemetry import names
 from paceline.telemetry.provider import setup
 from paceline.telemetry.registry import MetricRegistry
 from paceline.telemetry.router_spans import OtelRouterSpans
-from paceline.types.errors import Leaving, Overloaded, StaleLease
-from paceline.types.requests import Budget, Quota, Resume, Started
 
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed, tokens_of
 from tests.unit.router.router_workers import ScriptedVerifier, VerifierScript, plain

@@ -7,7 +7,7 @@ from html.parser import HTMLParser
 
 import httpx
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
 from paceline.router.http.app import http_app
 from paceline.router.http.page.serving import Page
 from paceline.router.tenants.auth import AllowedHosts, Keys

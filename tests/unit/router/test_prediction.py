@@ -3,12 +3,12 @@
 import json
 
 import pytest
-from paceline.audit.reading import find_responses
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import Resume
+from paceline.router.audit.reading import find_responses
 from paceline.router.http.requests import parse_chat
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import RateLimit
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import Resume
 from paceline_client import InvalidRequestError
 
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed

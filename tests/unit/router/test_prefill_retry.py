@@ -4,8 +4,8 @@ import asyncio
 from contextlib import aclosing
 
 import pytest
+from paceline.common.types.errors import DeadlineExceeded
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.types.errors import DeadlineExceeded
 
 from tests.redis_servers import redis_server
 from tests.unit.router.router_kit import collect, completed, tokens_of

@@ -5,9 +5,9 @@ import json
 from dataclasses import replace
 
 import pytest
-from paceline.config.router import AuditConfig
+from paceline.common.config.router import AuditConfig
+from paceline.common.types.errors import DeadlineExceeded
 from paceline.router.tenants.meter import Meter
-from paceline.types.errors import DeadlineExceeded
 
 from tests.unit.router.router_kit import collect, completed
 from tests.unit.router.stepped_kit import in_skipping_time, prompted, stepped_cluster

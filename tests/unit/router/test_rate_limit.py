@@ -6,11 +6,11 @@ from pathlib import Path
 import grpc
 import httpx
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import Overloaded
 from paceline.router.http.app import http_app
 from paceline.router.tenants import auth
 from paceline.router.tenants.rate_limit import RateLimit
-from paceline.types.errors import Overloaded
 from paceline.v1.generation_pb2 import GenerateRequest
 
 from tests.unit.router.router_kit import cluster

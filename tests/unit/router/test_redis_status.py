@@ -1,14 +1,14 @@
 """The router's status shows the state of Redis for the registry, affinity and continuations."""
 
-from paceline.config.draft import ContinuationConfig, DraftConfig
-from paceline.config.router import RouterRegistry
+from paceline.common.config.draft import ContinuationConfig, DraftConfig
+from paceline.common.config.router import RouterRegistry
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.runtime.rpc.trust import OPEN
+from paceline.common.types.workers import Member, Side
 from paceline.discovery.heartbeats import HeartbeatRegistry
 from paceline.draft import assembly
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
-from paceline.runtime.rpc.server import WorkerServer
-from paceline.runtime.rpc.trust import OPEN
-from paceline.types.workers import Member, Side
 
 from bench.lib.small_cluster import serving
 from tests.redis_servers import redis_client, redis_server

@@ -13,15 +13,15 @@ import grpc
 import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.machine.ports import Reservation, bracketed, shared_socket
+from paceline.common.runtime.programs import reaper
+from paceline.common.types.errors import InvalidRequest, Unavailable
+from paceline.common.types.requests import Completed, Request
 from paceline.router.backend import Backend, LazyBackend
 from paceline.router.serve.ray_environment import RayEnvironment
 from paceline.router.serve.replica import Replica
-from paceline.runtime.machine.ports import Reservation, bracketed, shared_socket
-from paceline.runtime.programs import reaper
 from paceline.text.pool import TextPool
-from paceline.types.errors import InvalidRequest, Unavailable
-from paceline.types.requests import Completed, Request
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 

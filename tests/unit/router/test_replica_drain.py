@@ -9,11 +9,11 @@ import grpc
 import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.machine.ports import Reservation
 from paceline.router.backend import Backend
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
-from paceline.runtime.machine.ports import Reservation
 from paceline.text.pool import TextPool
 from paceline.v1.generation_pb2 import ListModelsRequest
 from paceline.v1.generation_pb2_grpc import GenerationServiceStub

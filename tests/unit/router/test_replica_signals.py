@@ -12,7 +12,7 @@ import grpc
 import httpx
 import psutil
 import pytest
-from paceline.runtime.machine.ports import Reservation
+from paceline.common.runtime.machine.ports import Reservation
 
 from tests.unit.router.ingress_kit import counting_verifier
 from tests.unit.router.test_host_process import (

@@ -11,7 +11,9 @@ import httpx
 import pytest
 from google.protobuf import descriptor_pool
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.types.requests import Request
 from paceline.router.http.page.serving import Page
 from paceline.router.http.unsupported import UNSUPPORTED
 from paceline.router.metrics import RouterMetrics
@@ -19,9 +21,7 @@ from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
 from paceline.router.tenants.auth import Caller, Keys
 from paceline.router.tenants.rate_limit import RateLimit
-from paceline.runtime.machine.ports import Reservation
 from paceline.telemetry.registry import MetricRegistry
-from paceline.types.requests import Request
 from paceline.v1 import generation_pb2 as generation
 
 from tests.http_clients import plain_http_client

@@ -6,11 +6,11 @@ import time
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from paceline.placement.fair_queue import FairQueue
-from paceline.placement.ticket import Ticket, Work
+from paceline.common.types.errors import DeadlineExceeded, Overloaded
+from paceline.common.types.requests import Quota
+from paceline.router.placement.fair_queue import FairQueue
+from paceline.router.placement.ticket import Ticket, Work
 from paceline.router.tenants.admission import Admission
-from paceline.types.errors import DeadlineExceeded, Overloaded
-from paceline.types.requests import Quota
 
 from tests.waiting import PATIENCE_S, bounded
 

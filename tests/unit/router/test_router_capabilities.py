@@ -3,16 +3,16 @@
 import grpc
 import httpx
 import pytest
+from paceline.common.runtime.rpc.status import status_of
+from paceline.common.types import wire
+from paceline.common.types.capabilities import Capabilities
+from paceline.common.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.messages import PROTOCOL_VERSION
+from paceline.common.types.params import VerificationMode
+from paceline.common.types.requests import SamplingRequest
 from paceline.router.grpc.wire import to_model
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
-from paceline.runtime.rpc.status import status_of
-from paceline.types import wire
-from paceline.types.capabilities import Capabilities
-from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.messages import PROTOCOL_VERSION
-from paceline.types.params import VerificationMode
-from paceline.types.requests import SamplingRequest
 from paceline.v1 import generation_pb2
 from paceline.v1.draft_pb2 import DraftDescription
 from paceline.v1.verifier_pb2 import VerifierDescription

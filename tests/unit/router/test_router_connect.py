@@ -6,12 +6,12 @@ from pathlib import Path
 
 import httpx
 import pytest
-from paceline.config.router import AuditConfig, RouterConfig
+from paceline.common.config.router import AuditConfig, RouterConfig
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.types.errors import InvalidRequest, Unavailable
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
-from paceline.runtime.machine.ports import Reservation
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
-from paceline.types.errors import InvalidRequest, Unavailable
 
 from tests.unit.router.router_workers import ScriptedVerifier
 from tests.waiting import FOREVER_S, PATIENCE_S, PATIENT_ROUTER

@@ -7,10 +7,10 @@ from functools import partial
 from typing import Any
 
 import pytest
-from paceline.types.errors import InvalidRequest, NotFound, StaleLease, Unavailable
-from paceline.types.messages import DraftResult
-from paceline.types.params import SpeculationMode, SpeculationParams
-from paceline.types.requests import Committed, Event, Request, Resume, SamplingRequest, Started
+from paceline.common.types.errors import InvalidRequest, NotFound, StaleLease, Unavailable
+from paceline.common.types.messages import DraftResult
+from paceline.common.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.requests import Committed, Event, Request, Resume, SamplingRequest, Started
 
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed, tokens_of
 from tests.unit.router.router_workers import (

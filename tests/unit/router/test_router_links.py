@@ -9,10 +9,10 @@ from typing import Any
 
 import grpc
 import pytest
+from paceline.common.runtime.rpc.trust import OPEN
+from paceline.common.types import wire
+from paceline.common.types.workers import DraftInfo, Side
 from paceline.discovery.links import Info, Link, Task
-from paceline.runtime.rpc.trust import OPEN
-from paceline.types import wire
-from paceline.types.workers import DraftInfo, Side
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 

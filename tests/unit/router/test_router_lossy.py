@@ -1,10 +1,10 @@
 """With relaxed acceptance, one lossy round marks the whole response lossy in every output format."""
 
 import pytest
+from paceline.common.types.messages import Finish, FinishReason, RoundStats, TokenSource, Verdict
+from paceline.common.types.requests import Chunk, Committed, Completed, Started
 from paceline.router.grpc.wire import to_response
 from paceline.router.http.metrics import ContributingModels, record
-from paceline.types.messages import Finish, FinishReason, RoundStats, TokenSource, Verdict
-from paceline.types.requests import Chunk, Committed, Completed, Started
 
 STARTED = Started("r", "s", "m", "f", "c", (1,), 7, 1)
 

@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.facts import LateDraftScore, RequestFact, RoundFact
+from paceline.common.types.messages import NO_TRACE, Finish, FinishReason, TokenSource, Verdict
+from paceline.common.types.requests import Committed, Completed, Waits
 from paceline.router.metrics import RouterMetrics
 from paceline.telemetry.metrics import METRICS, VLLM_ALIASES, all_metrics
 from paceline.telemetry.registry import MetricRegistry
-from paceline.types.errors import InvalidRequest
-from paceline.types.facts import LateDraftScore, RequestFact, RoundFact
-from paceline.types.messages import NO_TRACE, Finish, FinishReason, TokenSource, Verdict
-from paceline.types.requests import Committed, Completed, Waits
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.promtool import run_promtool

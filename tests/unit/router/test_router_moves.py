@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import httpx
 import pytest
+from paceline.common.types.requests import Chunk, Request, Started, StreamEvent
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
-from paceline.types.requests import Chunk, Request, Started, StreamEvent
 
 from tests.unit.router.scripted_router import ScriptedRouter
 from tests.waiting import PATIENCE_S

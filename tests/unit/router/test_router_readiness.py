@@ -6,12 +6,12 @@ import grpc
 import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.runtime.rpc.server import LIVENESS, READINESS, health_servers
 from paceline.router.router import Router
 from paceline.router.serve.peers import PEERS_VARIABLE
 from paceline.router.serve.replica import Replica
-from paceline.runtime.machine.ports import Reservation
-from paceline.runtime.rpc.server import LIVENESS, READINESS, health_servers
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1.generation_pb2_grpc import GenerationServiceStub
 

@@ -6,7 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import Request, SamplingRequest
+from paceline.common.types.workers import VerifierInfo
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.router.resolve import resolve
@@ -14,10 +18,6 @@ from paceline.router.rounds.workers.table import Workers
 from paceline.router.sampling_defaults import with_model_defaults
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SamplingParams
-from paceline.types.requests import Request, SamplingRequest
-from paceline.types.workers import VerifierInfo
 
 MODEL = VerifierInfo("here", "m", "f", "c", 258, 1000, "t")
 GENERATION_CONFIG = {"temperature": 0.6, "top_k": 20, "top_p": 0.95, "do_sample": True, "transformers_version": "5"}

@@ -6,13 +6,20 @@ from dataclasses import replace
 
 import psutil
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    NotFound,
+    Overloaded,
+    Unavailable,
+    Unsupported,
+)
+from paceline.common.types.messages import FinishReason, TokenSource
+from paceline.common.types.params import SpeculationMode, SpeculationParams
+from paceline.common.types.requests import Committed, Request, SamplingRequest, Started
 from paceline.router.router import Router
 from paceline.text.encoding import COUNTED_EXCESS
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, NotFound, Overloaded, Unavailable, Unsupported
-from paceline.types.messages import FinishReason, TokenSource
-from paceline.types.params import SpeculationMode, SpeculationParams
-from paceline.types.requests import Committed, Request, SamplingRequest, Started
 
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed, tokens_of
 from tests.unit.router.router_workers import CONTEXT, FILES, ScriptedDraft, ScriptedVerifier, VerifierScript, plain

@@ -13,14 +13,14 @@ import psutil
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from paceline.common.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable, Unsupported
+from paceline.common.types.requests import MessageBody, Toolbox, ToolCall, ToolResult
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
 from paceline.text.pool import INLINE_CHARACTERS, MAX_JOBS, TextPool, _Process
 from paceline.text.token_length import characters_per_token
 from paceline.text.tokenizer_config import TEMPLATE_FILE
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable, Unsupported
-from paceline.types.requests import MessageBody, Toolbox, ToolCall, ToolResult
 from tokenizers import AddedToken, Regex, Tokenizer, models, normalizers, pre_tokenizers
 
 from tests.waiting import bounded, until

@@ -6,9 +6,9 @@ from typing import Any, cast
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.types.wire import from_sampling
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.common.types.wire import from_sampling
 from paceline_client import InvalidRequestError, Speculation
 from paceline_client._options import GenerateOptions, build_request
 

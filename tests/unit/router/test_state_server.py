@@ -4,8 +4,10 @@ import asyncio
 from contextlib import ExitStack
 
 import pytest
-from paceline.config.router import RouterConfig
-from paceline.redis_client.client import RedisClient, RedisFull
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.client import RedisClient, RedisFull
+from paceline.common.types.errors import InvalidRequest, Unavailable
+from paceline.common.types.requests import Budget
 from paceline.router.serve.checks import check_config
 from paceline.router.serve.sole_router import sole_router
 from paceline.router.state_server import state_client
@@ -15,8 +17,6 @@ from paceline.router.tenants.budgets.former_store import RECHECK_INTERVAL_S, for
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.budgets.redis_store import RedisCounters
 from paceline.router.tenants.storage import TenantStorage
-from paceline.types.errors import InvalidRequest, Unavailable
-from paceline.types.requests import Budget
 
 from tests.redis_servers import redis_client, redis_server, run_command, state_server
 from tests.waiting import PATIENCE_S

@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import grpc
 import pytest
+from paceline.common.types.messages import Verdict
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import SamplingRequest
 from paceline.router.grpc.token_texts import TokenTexts
 from paceline.text.output_processor import OutputProcessor
-from paceline.types.messages import Verdict
-from paceline.types.params import SamplingParams
-from paceline.types.requests import SamplingRequest
 from paceline.v1 import generation_pb2, generation_pb2_grpc
 from paceline_client import Message, Speculation
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
-from paceline.runtime.programs.process import ReadyLine, parse_address, parse_ready
+from paceline.common.runtime.programs.process import ReadyLine, parse_address, parse_ready
 
 from tests.waiting import PATIENCE_S
 

@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 
 import httpx
 import pytest
+from paceline.common.runtime.rpc.trust import OPEN, Trust
+from paceline.common.runtime.worker.admin import admin_app
 from paceline.drafters.lookups.drafter import NgramDrafter
-from paceline.runtime.rpc.trust import OPEN, Trust
-from paceline.runtime.worker.admin import admin_app
 
 from tests.unit.draft.draft_kit import opening
 from tests.unit.draft.draft_service_kit import Cluster, served

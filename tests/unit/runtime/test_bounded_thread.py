@@ -6,7 +6,7 @@ import threading
 from functools import partial
 
 import pytest
-from paceline.runtime.threads.bounded_thread import BoundedThread
+from paceline.common.runtime.threads.bounded_thread import BoundedThread
 
 from tests.waiting import FOREVER_S, PATIENCE_S, until
 

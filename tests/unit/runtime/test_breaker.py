@@ -3,7 +3,7 @@
 from itertools import pairwise
 
 import pytest
-from paceline.runtime.rpc.breaker import Breaker, BreakerState
+from paceline.common.runtime.rpc.breaker import Breaker, BreakerState
 
 
 def breaker() -> Breaker:

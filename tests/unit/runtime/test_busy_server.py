@@ -6,9 +6,9 @@ import time
 import grpc
 import pytest
 from grpc._cython.cygrpc import ExecuteBatchError
-from paceline.config.router import RouterConfig
-from paceline.runtime.rpc.calls import HEALTH_CHECK, abort_on_error, writing
-from paceline.runtime.rpc.server import ACCEPT_TIMEOUT_S, CHANNEL_OPTIONS, WorkerServer
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.rpc.calls import HEALTH_CHECK, abort_on_error, writing
+from paceline.common.runtime.rpc.server import ACCEPT_TIMEOUT_S, CHANNEL_OPTIONS, WorkerServer
 
 from tests.waiting import PATIENCE_S, doubling_deadlines
 

@@ -11,17 +11,17 @@ import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paceline.cli.operations.drain import drain, load_trust
-from paceline.config.common import ClusterTls
+from paceline.common.config.common import ClusterTls
+from paceline.common.runtime.http.errors import Json
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
+from paceline.common.runtime.rpc.certificates import Certificates
+from paceline.common.runtime.rpc.server import LIVENESS, WorkerServer, health_servers
+from paceline.common.runtime.rpc.trust import OPEN, Trust
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.workers import Side
 from paceline.draft.service import add_to
 from paceline.drafters.lookups.drafter import NgramDrafter
-from paceline.runtime.http.errors import Json
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
-from paceline.runtime.rpc.certificates import Certificates
-from paceline.runtime.rpc.server import LIVENESS, WorkerServer, health_servers
-from paceline.runtime.rpc.trust import OPEN, Trust
-from paceline.types.errors import InvalidRequest
-from paceline.types.workers import Side
 from paceline.v1 import draft_pb2
 
 from tests.pki import Authority, https_client

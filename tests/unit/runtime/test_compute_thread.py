@@ -7,8 +7,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from paceline.runtime.threads.compute import ComputeThread
-from paceline.types.errors import Unavailable
+from paceline.common.runtime.threads.compute import ComputeThread
+from paceline.common.types.errors import Unavailable
 
 
 @pytest.fixture

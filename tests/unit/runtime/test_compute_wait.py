@@ -35,4 +35,4 @@ def test_existing_openmp_settings_are_kept() -> None:
 
 
 def test_adapt_can_still_choose_its_own_spin_count_after_its_imports() -> None:
-    assert shown("paceline.learner.offline.__main__") == "None"
+    assert shown("paceline.training.learner.offline.__main__") == "None"

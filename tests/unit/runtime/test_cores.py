@@ -1,7 +1,7 @@
 """Cores are counted from the topology and the CPU quotas of stand-in /proc and /sys trees."""
 
 import pytest
-from paceline.runtime.machine.cores import usable_cores, useful_threads
+from paceline.common.runtime.machine.cores import usable_cores, useful_threads
 
 
 def write(path, text):

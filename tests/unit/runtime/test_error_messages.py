@@ -7,12 +7,11 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.config.loading import parse
-from paceline.config.verifier import VerifierConfig
-from paceline.engine.loader.subprocesses import run_reader
-from paceline.runtime.http.errors import error_body
-from paceline.runtime.rpc.status import error_from
-from paceline.types.errors import (
+from paceline.common.config.loading import parse
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.runtime.http.errors import error_body
+from paceline.common.runtime.rpc.status import error_from
+from paceline.common.types.errors import (
     Described,
     InvalidRequest,
     Unsupported,
@@ -21,6 +20,7 @@ from paceline.types.errors import (
     kind_of,
     reason_of,
 )
+from paceline.engine.loader.subprocesses import run_reader
 
 from tests.unit.router.test_http_endpoints import client_of
 

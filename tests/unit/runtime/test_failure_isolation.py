@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.runtime.threads.failure_isolation import isolate_failures
+from paceline.common.runtime.threads.failure_isolation import isolate_failures
 
 
 class PanicException(BaseException):

@@ -7,8 +7,8 @@ import subprocess
 import sys
 
 import pytest
+from paceline.common.runtime.programs.pulse import BUSY_TIMEOUTS, NUM_CHECKS, wait_until_frozen
 from paceline.local.child import Child, ChildState, ProcessSpec, Restart
-from paceline.runtime.programs.pulse import BUSY_TIMEOUTS, NUM_CHECKS, wait_until_frozen
 
 from tests.unit.runtime.test_watchdog import SLEEP, SPIN, child
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, running, until
@@ -21,7 +21,7 @@ from paceline.local.child import Child, ProcessSpec
 ctypes.CDLL(None).prctl(36, 1)  # PR_SET_CHILD_SUBREAPER
 CHILD = '''
 import os, time
-from paceline.runtime.programs.process import announce
+from paceline.common.runtime.programs.process import announce
 ended, alive = os.pipe()
 if not os.fork():
     os.close(alive)

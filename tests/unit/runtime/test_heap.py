@@ -7,7 +7,7 @@ import sys
 
 import psutil
 import pytest
-from paceline.runtime.machine.heap import release_free_memory
+from paceline.common.runtime.machine.heap import release_free_memory
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
@@ -22,6 +22,6 @@ def test_gaps_between_live_allocations_are_released():
 
 @pytest.mark.skipif(not importlib.util.find_spec("triton"), reason="the CPU build of torch has no Triton")
 def test_a_program_that_loaded_triton_exits_silently():
-    program = "from paceline.runtime.machine.heap import loading\nwith loading(): import triton"
+    program = "from paceline.common.runtime.machine.heap import loading\nwith loading(): import triton"
     done = subprocess.run([sys.executable, "-I", "-c", program], capture_output=True, text=True, check=True)
     assert done.stderr == ""

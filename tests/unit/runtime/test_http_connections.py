@@ -9,9 +9,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from paceline.runtime.http.connections import ConnectionTracker, peer_of
-from paceline.runtime.http.server import IDLE_TIMEOUT_S, SPARE_CONNECTIONS, HttpServer
-from paceline.runtime.machine.ports import shared_socket
+from paceline.common.runtime.http.connections import ConnectionTracker, peer_of
+from paceline.common.runtime.http.server import IDLE_TIMEOUT_S, SPARE_CONNECTIONS, HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
 from starlette.datastructures import Headers
 from starlette.responses import PlainTextResponse
 from starlette.types import Receive, Scope, Send

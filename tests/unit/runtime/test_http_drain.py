@@ -4,8 +4,8 @@ import asyncio
 from dataclasses import dataclass, field
 
 import pytest
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
 
 from tests.waiting import FOREVER_S, bounded
 

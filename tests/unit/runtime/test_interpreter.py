@@ -8,7 +8,7 @@ from pathlib import Path
 
 import paceline
 import pytest
-from paceline.runtime.programs.interpreter import module_command
+from paceline.common.runtime.programs.interpreter import module_command
 from paceline.vllm_adapter.environment import DEFAULTS
 
 SPAWNING = """

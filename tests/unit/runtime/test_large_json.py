@@ -4,8 +4,8 @@ from array import array
 
 from hypothesis import example, given
 from hypothesis import strategies as st
-from paceline.runtime.http.errors import dump
-from paceline.runtime.http.large_json import PIECE_BYTES, dump_pieces
+from paceline.common.runtime.http.errors import dump
+from paceline.common.runtime.http.large_json import PIECE_BYTES, dump_pieces
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text()
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import grpc
 import pytest
+from paceline.common.runtime.rpc.calls import readable
+from paceline.common.runtime.rpc.server import CHANNEL_OPTIONS
+from paceline.common.types import wire
 from paceline.draft.intake import MIN_CREDIT_BYTES, WINDOW_BYTES
 from paceline.drafters.lookups.drafter import NgramDrafter
-from paceline.runtime.rpc.calls import readable
-from paceline.runtime.rpc.server import CHANNEL_OPTIONS
-from paceline.types import wire
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier

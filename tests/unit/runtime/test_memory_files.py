@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 import pytest
-from paceline.runtime.machine.memory_files import create_memory_file
+from paceline.common.runtime.machine.memory_files import create_memory_file
 
 
 def test_a_memory_file_is_opened_by_its_path_and_not_inherited():

@@ -10,11 +10,11 @@ import pytest
 from aiohttp import test_utils, web
 from paceline.cli.common.router_http import RouterHttp
 from paceline.cli.provenance.jaeger import find_spans
-from paceline.runtime.http.client import MAX_TIMEOUT_S, create_client
-from paceline.runtime.network_settings import proxy_variable
-from paceline.runtime.programs.key_log import ignore_unwritable_key_log
-from paceline.runtime.rpc.certificates import Certificates
-from paceline.terminal.errors import Failure
+from paceline.common.runtime.http.client import MAX_TIMEOUT_S, create_client
+from paceline.common.runtime.network_settings import proxy_variable
+from paceline.common.runtime.programs.key_log import ignore_unwritable_key_log
+from paceline.common.runtime.rpc.certificates import Certificates
+from paceline.common.terminal.errors import Failure
 from paceline_client import Client, RetryPolicy, UnavailableError
 from paceline_client.proxies import is_local_target
 

@@ -3,7 +3,7 @@
 import logging
 
 import pytest
-from paceline.runtime.rate_limited_log import MAX_PAUSE_S, PAUSE_S, ErrorRateLimitFilter, RateLimitedLogger
+from paceline.common.runtime.rate_limited_log import MAX_PAUSE_S, PAUSE_S, ErrorRateLimitFilter, RateLimitedLogger
 
 LOG = logging.getLogger("paceline.test")
 DAY_S = 86_400

@@ -4,8 +4,8 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from paceline.runtime.reloader import Reloader
-from paceline.types.errors import InvalidRequest
+from paceline.common.runtime.reloader import Reloader
+from paceline.common.types.errors import InvalidRequest
 
 
 @pytest.fixture

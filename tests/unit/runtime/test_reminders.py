@@ -1,4 +1,4 @@
-from paceline.runtime.programs.reminders import Reminders
+from paceline.common.runtime.programs.reminders import Reminders
 
 from tests.waiting import until_blocking
 

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from paceline.config.verifier import VerifierConfig
-from paceline.runtime.programs.command import service_command
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.runtime.programs.command import service_command
 from paceline.training.__main__ import command as train
 
 SERVICE = service_command("verifier", "Run a verifier.", VerifierConfig)

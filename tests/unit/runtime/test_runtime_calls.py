@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from paceline.runtime.rpc.calls import HEALTH_CHECK, MAX_AUXILIARY_CALLS, writing
+from paceline.common.runtime.rpc.calls import HEALTH_CHECK, MAX_AUXILIARY_CALLS, writing
 
 from tests.unit.runtime.test_runtime_server import NAME, describe, serving, until_served
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 import yaml
-from paceline.config.base import StrictConfig
-from paceline.config.draft import DraftConfig
-from paceline.config.loading import field_help, load, parse
-from paceline.config.router import RouterConfig
-from paceline.config.verifier import VerifierConfig
-from paceline.types.errors import InvalidRequest
+from paceline.common.config.base import StrictConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.loading import field_help, load, parse
+from paceline.common.config.router import RouterConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.errors import InvalidRequest
 from pydantic import ValidationError
 
 KINDS: list[type[StrictConfig]] = [DraftConfig, VerifierConfig, RouterConfig]

@@ -5,8 +5,15 @@ import subprocess
 import sys
 
 import pytest
-from paceline.runtime.programs.command import log_line
-from paceline.runtime.programs.process import READY_PREFIX, WARNING, ReadyLine, announce, parse_notice, parse_ready
+from paceline.common.runtime.programs.command import log_line
+from paceline.common.runtime.programs.process import (
+    READY_PREFIX,
+    WARNING,
+    ReadyLine,
+    announce,
+    parse_notice,
+    parse_ready,
+)
 
 from tests.waiting import FOREVER_S, until_exited
 
@@ -54,7 +61,7 @@ def test_warning_lines_are_recognised_and_no_others(capsys: pytest.CaptureFixtur
 
 CHILD = f"""
 import subprocess, sys, time
-code = "import os, sys, time; from paceline.runtime.programs.process import follow_parent;"
+code = "import os, sys, time; from paceline.common.runtime.programs.process import follow_parent;"
 code += "follow_parent(int(sys.argv[1]));"
 code += "print(os.getpid(), flush=True); time.sleep({FOREVER_S})"
 import os

@@ -12,11 +12,11 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from paceline.runtime.machine.ports import authority
-from paceline.runtime.rpc.calls import abort
-from paceline.runtime.rpc.server import CHANNEL_OPTIONS, MAX_MESSAGE_BYTES, WorkerServer, stop_signals
-from paceline.runtime.rpc.status import RETRY_AFTER_KEY, error_from
-from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
+from paceline.common.runtime.machine.ports import authority
+from paceline.common.runtime.rpc.calls import abort
+from paceline.common.runtime.rpc.server import CHANNEL_OPTIONS, MAX_MESSAGE_BYTES, WorkerServer, stop_signals
+from paceline.common.runtime.rpc.status import RETRY_AFTER_KEY, error_from
+from paceline.common.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import draft_pb2_grpc as draft_grpc
@@ -190,7 +190,7 @@ async def test_an_internal_error_is_logged_and_its_text_withheld(caplog: pytest.
     status = await failing(ValueError("a prompt, perhaps"))
     assert status.code() is grpc.StatusCode.INTERNAL
     assert "prompt" not in (status.details() or "")
-    (record,) = (record for record in caplog.records if record.name == "paceline.runtime.rpc.calls")
+    (record,) = (record for record in caplog.records if record.name == "paceline.common.runtime.rpc.calls")
     assert record.levelno == logging.ERROR
     assert record.exc_info
 

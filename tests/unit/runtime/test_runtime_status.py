@@ -6,9 +6,9 @@ import grpc
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.runtime.rpc.status import error_from, status_of
-from paceline.types import errors
-from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
+from paceline.common.runtime.rpc.status import error_from, status_of
+from paceline.common.types import errors
+from paceline.common.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 
 ERRORS: list[tuple[PacelineError, grpc.StatusCode, int]] = [
     (InvalidRequest("top_p", expected="a number", got="x", hint="try 1"), grpc.StatusCode.INVALID_ARGUMENT, 400),

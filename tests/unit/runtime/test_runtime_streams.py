@@ -6,8 +6,8 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.runtime.worker.streams import RouterStream, reading
-from paceline.types.errors import InvalidRequest, Overloaded
+from paceline.common.runtime.worker.streams import RouterStream, reading
+from paceline.common.types.errors import InvalidRequest, Overloaded
 
 from tests.waiting import PATIENCE_S
 

@@ -4,10 +4,10 @@ import json
 from typing import Any
 
 import pytest
+from paceline.common.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.requests import Toolbox
 from paceline.text.codec import TextCodec, codec_fingerprint, fingerprint
 from paceline.text.tools.formats import JSON
-from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.requests import Toolbox
 from tokenizers import Tokenizer, decoders, models
 
 from tests.unit.text.tokenizers_kit import byte_fallback, byte_level

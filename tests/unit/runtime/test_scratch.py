@@ -10,14 +10,14 @@ from pathlib import Path
 
 import psutil
 import pytest
-from paceline.runtime.programs.scratch import Scratch
+from paceline.common.runtime.programs.scratch import Scratch
 
 from tests.waiting import FOREVER_S, until_blocking, until_exited
 
 # The group's leader ends when the owner does, unless it is frozen. Its other member never would.
 OWNER = f"""
 import subprocess, time
-from paceline.runtime.programs.scratch import Scratch
+from paceline.common.runtime.programs.scratch import Scratch
 scratch = Scratch()
 group = subprocess.Popen("sleep {FOREVER_S} & cat", shell=True, stdin=subprocess.PIPE, start_new_session=True)
 scratch.adopt_group(group.pid)

@@ -9,9 +9,9 @@ from functools import partial
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.runtime.threads.offload import INLINE_BYTES, offload
-from paceline.runtime.threads.shares import FairExecutor, FairSemaphore, Shares
-from paceline.types.errors import Overloaded, Unavailable
+from paceline.common.runtime.threads.offload import INLINE_BYTES, offload
+from paceline.common.runtime.threads.shares import FairExecutor, FairSemaphore, Shares
+from paceline.common.types.errors import Overloaded, Unavailable
 
 from tests.waiting import PATIENCE_S
 

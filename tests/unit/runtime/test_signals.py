@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from paceline.runtime.programs.process import handled_signals
+from paceline.common.runtime.programs.process import handled_signals
 
 from tests.signals import ignoring
 from tests.waiting import PATIENCE_S
@@ -14,7 +14,7 @@ from tests.waiting import PATIENCE_S
 ROOT = Path(__file__).parents[3]
 STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 HANDLED_SIGNALS_SCRIPT = (
-    "import signal\nfrom paceline.runtime.programs.process import handled_signals\n"
+    "import signal\nfrom paceline.common.runtime.programs.process import handled_signals\n"
     "print([int(each) for each in handled_signals({})])"
 )
 RESTORED = """
@@ -57,7 +57,7 @@ def test_children_can_be_interrupted_however_pytest_was_started() -> None:
 def test_stop_signals_are_handled_only_within_the_block_and_an_ignored_one_never():
     code = """
 import signal
-from paceline.runtime.programs.process import on_stop_signals
+from paceline.common.runtime.programs.process import on_stop_signals
 with on_stop_signals(lambda number, _: print(signal.Signals(number).name)):
     signal.raise_signal(signal.SIGINT)
     signal.raise_signal(signal.SIGTERM)

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import psutil
 import pytest
+from paceline.common.runtime.programs.command import EXIT_RETRY
+from paceline.common.runtime.programs.process import ADDRESS_PREFIX, READY_PREFIX
+from paceline.common.types.errors import StartFailed
 from paceline.local.child import NEVER, ChildState, ProcessSpec, Restart
 from paceline.local.supervisor import Supervisor
-from paceline.runtime.programs.command import EXIT_RETRY
-from paceline.runtime.programs.process import ADDRESS_PREFIX, READY_PREFIX
-from paceline.types.errors import StartFailed
 
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines, until, until_exited
 

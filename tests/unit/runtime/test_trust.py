@@ -8,9 +8,9 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2
-from paceline.runtime.rpc.server import WorkerServer
-from paceline.runtime.rpc.trust import OPEN, TOKEN_KEY, VARIABLE, Trust
-from paceline.types.errors import InvalidRequest
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.runtime.rpc.trust import OPEN, TOKEN_KEY, VARIABLE, Trust
+from paceline.common.types.errors import InvalidRequest
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2
 from paceline.v1 import verifier_pb2_grpc as verifier_grpc

@@ -10,11 +10,11 @@ from itertools import count
 
 import psutil
 import pytest
+from paceline.common.runtime.machine.activity import Activity
+from paceline.common.runtime.threads.compute import ComputeThread
+from paceline.common.runtime.worker.watchdog import NUM_CHECKS, Watchdog
+from paceline.common.types.errors import Unavailable
 from paceline.draft.engine_thread import EngineThread
-from paceline.runtime.machine.activity import Activity
-from paceline.runtime.threads.compute import ComputeThread
-from paceline.runtime.worker.watchdog import NUM_CHECKS, Watchdog
-from paceline.types.errors import Unavailable
 
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until, until_blocking
 

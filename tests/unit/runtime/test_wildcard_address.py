@@ -4,8 +4,8 @@ import socket
 from contextlib import closing
 
 import pytest
-from paceline.runtime.machine.ports import Reservation, shared_socket
-from paceline.runtime.rpc.server import health_servers
+from paceline.common.runtime.machine.ports import Reservation, shared_socket
+from paceline.common.runtime.rpc.server import health_servers
 
 
 @pytest.mark.parametrize("client", ["127.0.0.1", "::1"])

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from paceline.types.params import SamplingParams
+from paceline.common.types.params import SamplingParams
 
 
 def shaped_slowly(

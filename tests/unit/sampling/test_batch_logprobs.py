@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from paceline.sampling.logprobs import batch_logprobs, compute_logprobs
+from paceline.engine.sampling.logprobs import batch_logprobs, compute_logprobs
 
 
 @pytest.mark.parametrize("vocab_size", [5, 258, 50_000])

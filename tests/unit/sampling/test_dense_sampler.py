@@ -2,9 +2,9 @@ import random
 
 import pytest
 import torch
-from paceline.sampling.dense_sampler import sample_dense
-from paceline.sampling.sampler import Row, sample
-from paceline.types.params import SamplingParams
+from paceline.common.types.params import SamplingParams
+from paceline.engine.sampling.dense_sampler import sample_dense
+from paceline.engine.sampling.sampler import Row, sample
 
 
 @pytest.mark.parametrize("vocab_size", [2, 127, 128, 259, 1000])

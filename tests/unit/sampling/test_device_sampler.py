@@ -6,10 +6,10 @@ import random
 import numpy as np
 import pytest
 import torch
-from paceline.sampling.device_sampler import MAX_PARTIAL_SORT, NUM_CANDIDATES, DeviceSampler
-from paceline.sampling.noise import BLOCK
-from paceline.sampling.sampler import Row, sample
-from paceline.types.params import MIN_TEMPERATURE, SamplingParams
+from paceline.common.types.params import MIN_TEMPERATURE, SamplingParams
+from paceline.engine.sampling.device_sampler import MAX_PARTIAL_SORT, NUM_CANDIDATES, DeviceSampler
+from paceline.engine.sampling.noise import BLOCK
+from paceline.engine.sampling.sampler import Row, sample
 
 from tests.fake_device import FAKE_DEVICE, FakeDeviceMode
 from tests.host_syncs import host_syncs

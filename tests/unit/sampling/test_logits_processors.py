@@ -10,9 +10,9 @@ import pytest
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from paceline.sampling.logits_processors import LogitsProcessor, make_logits_processor
-from paceline.sampling.sampler import NO_TOKEN, Row, probabilities, processed_logits, sample
-from paceline.types.params import SamplingParams
+from paceline.common.types.params import SamplingParams
+from paceline.engine.sampling.logits_processors import LogitsProcessor, make_logits_processor
+from paceline.engine.sampling.sampler import NO_TOKEN, Row, probabilities, processed_logits, sample
 from torch import Tensor
 
 from tests.unit.sampling.logits_processors_reference import shaped_slowly

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from paceline.sampling.noise import BLOCK, Noise, TensorNoise, _uniform53, philox
+from paceline.engine.sampling.noise import BLOCK, Noise, TensorNoise, _uniform53, philox
 from torch import Tensor
 
 

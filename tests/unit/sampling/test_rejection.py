@@ -7,14 +7,14 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.sampling.batch_sampler import SampledTokens, draw
-from paceline.sampling.logits_processors import make_logits_processor
-from paceline.sampling.noise import STREAM_ACCEPT, STREAM_DRAFT, STREAM_RECOVERY, STREAM_TARGET, Noise
-from paceline.sampling.rejection import normalised, serialised
-from paceline.sampling.sampler import NO_TOKEN, Row, probabilities, sample
-from paceline.types import wire
-from paceline.types.messages import MAX_SUPPORT, Draft, SparseDistribution
-from paceline.types.params import SamplingParams, VerificationMode
+from paceline.common.types import wire
+from paceline.common.types.messages import MAX_SUPPORT, Draft, SparseDistribution
+from paceline.common.types.params import SamplingParams, VerificationMode
+from paceline.engine.sampling.batch_sampler import SampledTokens, draw
+from paceline.engine.sampling.logits_processors import make_logits_processor
+from paceline.engine.sampling.noise import STREAM_ACCEPT, STREAM_DRAFT, STREAM_RECOVERY, STREAM_TARGET, Noise
+from paceline.engine.sampling.rejection import normalised, serialised
+from paceline.engine.sampling.sampler import NO_TOKEN, Row, probabilities, sample
 from scipy import stats
 from torch import Tensor
 

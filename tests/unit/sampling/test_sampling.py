@@ -8,10 +8,10 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.sampling.noise import Noise
-from paceline.sampling.sampler import Row, probabilities, sample
-from paceline.sampling.truncation import candidate_tokens
-from paceline.types.params import SamplingParams
+from paceline.common.types.params import SamplingParams
+from paceline.engine.sampling.noise import Noise
+from paceline.engine.sampling.sampler import Row, probabilities, sample
+from paceline.engine.sampling.truncation import candidate_tokens
 from torch import Tensor
 
 

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import PrefixDigest, RoundStats, TokenSource, Verdict
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams, VerificationMode
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.messages import PrefixDigest, RoundStats, TokenSource, Verdict
+from paceline.common.types.params import SamplingParams, SpeculationMode, SpeculationParams, VerificationMode
 
 from tests.agreement import agree
 

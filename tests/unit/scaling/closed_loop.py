@@ -3,9 +3,9 @@
 import math
 
 import numpy as np
-from paceline.scaling.capacity_simulator.exact import ExactCluster
-from paceline.scaling.capacity_simulator.scenario import Latencies
-from paceline.scaling.capacity_simulator.workload import Arrivals
+from paceline.autoscaler.capacity_simulator.exact import ExactCluster
+from paceline.autoscaler.capacity_simulator.scenario import Latencies
+from paceline.autoscaler.capacity_simulator.workload import Arrivals
 
 
 class ClosedLoopCluster(ExactCluster):

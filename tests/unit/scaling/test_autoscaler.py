@@ -11,19 +11,19 @@ import pytest
 import yaml
 from click.testing import CliRunner
 from opentelemetry.trace import NoOpTracer
+from paceline.autoscaler.kubernetes import scraping
+from paceline.autoscaler.kubernetes.deployments import Deployments
+from paceline.autoscaler.kubernetes.leader import LEASE_DURATION_S, STATE_ANNOTATION, LeaderElector
+from paceline.autoscaler.kubernetes.scraping import ActivityTracker, Scraper, Scrapes
+from paceline.autoscaler.kubernetes.service import OTHER_OWNER_HOLD_S, Autoscaler
+from paceline.autoscaler.kubernetes.settings import AutoscalerConfig, ScaledPool
+from paceline.autoscaler.planning.decision import Decision
 from paceline.cli.main import paceline
+from paceline.common.runtime.http.application import Metrics
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
+from paceline.common.runtime.rpc.certificates import Certificates
 from paceline.discovery.kube import Kube, KubeError, connected
-from paceline.runtime.http.application import Metrics
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
-from paceline.runtime.rpc.certificates import Certificates
-from paceline.scaling.autoscaler import scraping
-from paceline.scaling.autoscaler.deployments import Deployments
-from paceline.scaling.autoscaler.leader import LEASE_DURATION_S, STATE_ANNOTATION, LeaderElector
-from paceline.scaling.autoscaler.scraping import ActivityTracker, Scraper, Scrapes
-from paceline.scaling.autoscaler.service import OTHER_OWNER_HOLD_S, Autoscaler
-from paceline.scaling.autoscaler.settings import AutoscalerConfig, ScaledPool
-from paceline.scaling.planning.decision import Decision
 from starlette.responses import RedirectResponse
 from starlette.types import Receive, Scope, Send
 

@@ -4,10 +4,10 @@ import re
 from datetime import datetime
 
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.autoscaler.kubernetes.endpoint import serving
+from paceline.autoscaler.kubernetes.settings import AutoscalerConfig
+from paceline.common.config.router import RouterConfig
 from paceline.router.serve.neighbours import neighbour_status
-from paceline.scaling.autoscaler.endpoint import serving
-from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import parse_samples
 

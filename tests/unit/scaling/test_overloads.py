@@ -6,16 +6,16 @@ from functools import partial
 
 import numpy as np
 import pytest
-from paceline.scaling.capacity_simulator.exact import ExactCluster
-from paceline.scaling.capacity_simulator.scenario import Scenario
-from paceline.scaling.capacity_simulator.simulation import SimulationResult, simulate
-from paceline.scaling.capacity_simulator.workload import Arrivals
-from paceline.scaling.planning.decision import Decision, Reason
-from paceline.scaling.planning.observation import Observation, VerifierReport
-from paceline.scaling.planning.planner import Planner
-from paceline.scaling.planning.settings import Goals, PoolLimits, Profile
-from paceline.scaling.planning.state import PlannerState
-from paceline.types.workers import Side
+from paceline.autoscaler.capacity_simulator.exact import ExactCluster
+from paceline.autoscaler.capacity_simulator.scenario import Scenario
+from paceline.autoscaler.capacity_simulator.simulation import SimulationResult, simulate
+from paceline.autoscaler.capacity_simulator.workload import Arrivals
+from paceline.autoscaler.planning.decision import Decision, Reason
+from paceline.autoscaler.planning.observation import Observation, VerifierReport
+from paceline.autoscaler.planning.planner import Planner
+from paceline.autoscaler.planning.settings import Goals, PoolLimits, Profile
+from paceline.autoscaler.planning.state import PlannerState
+from paceline.common.types.workers import Side
 
 from tests.unit.scaling.closed_loop import ClosedLoopCluster
 

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from paceline.files.traces import read_trace
+from paceline.common.files.traces import read_trace
 
 from tests.unit.scaling.test_simulator import run
 

@@ -3,8 +3,8 @@
 from itertools import product
 
 import pytest
-from paceline.scaling.capacity_simulator.profiling import CONCURRENCY_LEVELS, RoundTiming, fit_profile
-from paceline.scaling.planning.settings import PerfModel
+from paceline.autoscaler.capacity_simulator.profiling import CONCURRENCY_LEVELS, RoundTiming, fit_profile
+from paceline.autoscaler.planning.settings import PerfModel
 
 CURVE = ((1, 0.0303), (2, 0.0306), (128, 0.0684))  # 30 ms, and 0.3 ms per token
 

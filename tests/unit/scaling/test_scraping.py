@@ -1,12 +1,12 @@
 """What the autoscaler reads from the metrics of today's services, and of those of release 0.6.0."""
 
 import pytest
+from paceline.autoscaler.kubernetes.scraping import ActivityTracker, Scraper
+from paceline.autoscaler.kubernetes.settings import AutoscalerConfig
+from paceline.autoscaler.planning.observation import Activity, VerifierReport
+from paceline.autoscaler.planning.performance import Performance
+from paceline.autoscaler.planning.settings import Profile
 from paceline.discovery.kube import connected
-from paceline.scaling.autoscaler.scraping import ActivityTracker, Scraper
-from paceline.scaling.autoscaler.settings import AutoscalerConfig
-from paceline.scaling.planning.observation import Activity, VerifierReport
-from paceline.scaling.planning.performance import Performance
-from paceline.scaling.planning.settings import Profile
 from paceline.verifier.metrics import VerifierMetrics
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits

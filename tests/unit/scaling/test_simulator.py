@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 import yaml
 from click.testing import CliRunner
+from paceline.autoscaler.capacity_simulator.scenario import Scenario
+from paceline.autoscaler.capacity_simulator.simulation import SimulationResult, simulate
+from paceline.autoscaler.capacity_simulator.workload import Arrivals
+from paceline.autoscaler.planning.settings import PerfModel, Profile
 from paceline.cli.main import paceline
-from paceline.scaling.capacity_simulator.scenario import Scenario
-from paceline.scaling.capacity_simulator.simulation import SimulationResult, simulate
-from paceline.scaling.capacity_simulator.workload import Arrivals
-from paceline.scaling.planning.settings import PerfModel, Profile
-from paceline.types.workers import Side
+from paceline.common.types.workers import Side
 
 from tests.deploy import helm
 

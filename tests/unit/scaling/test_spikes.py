@@ -4,14 +4,14 @@ import math
 
 import numpy as np
 import pytest
-from paceline.scaling.capacity_simulator.scenario import Scenario
-from paceline.scaling.capacity_simulator.simulation import simulate
-from paceline.scaling.capacity_simulator.workload import Arrivals
-from paceline.scaling.planning.arrivals import ArrivalForecast
-from paceline.scaling.planning.observation import Activity
-from paceline.scaling.planning.settings import Goals
-from paceline.scaling.planning.signals import Forecast
-from paceline.types.workers import Side
+from paceline.autoscaler.capacity_simulator.scenario import Scenario
+from paceline.autoscaler.capacity_simulator.simulation import simulate
+from paceline.autoscaler.capacity_simulator.workload import Arrivals
+from paceline.autoscaler.planning.arrivals import ArrivalForecast
+from paceline.autoscaler.planning.observation import Activity
+from paceline.autoscaler.planning.settings import Goals
+from paceline.autoscaler.planning.signals import Forecast
+from paceline.common.types.workers import Side
 
 from bench.scaling.bursts import Bursts
 

@@ -1,13 +1,13 @@
 """The planner measures how long workers take to start."""
 
 import pytest
-from paceline.scaling.capacity_simulator.scenario import Scenario
-from paceline.scaling.capacity_simulator.simulation import simulate
-from paceline.scaling.planning.decision import Reason
-from paceline.scaling.planning.observation import PoolSize
-from paceline.scaling.planning.planner import Planner
-from paceline.scaling.planning.settings import Goals, Profile
-from paceline.scaling.planning.start_time import StartTime
+from paceline.autoscaler.capacity_simulator.scenario import Scenario
+from paceline.autoscaler.capacity_simulator.simulation import simulate
+from paceline.autoscaler.planning.decision import Reason
+from paceline.autoscaler.planning.observation import PoolSize
+from paceline.autoscaler.planning.planner import Planner
+from paceline.autoscaler.planning.settings import Goals, Profile
+from paceline.autoscaler.planning.start_time import StartTime
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,11 @@ import json
 from fractions import Fraction
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
 from paceline.scoring.custom import load_scorer
 from paceline.scoring.json_schema import schema_scorer
 from paceline.scoring.numbers import final_number, is_ambiguous
 from paceline.scoring.scorers import exact, final_answer, numeric
-from paceline.types.errors import InvalidRequest
 
 
 @pytest.mark.parametrize(

@@ -3,11 +3,11 @@
 import random
 
 import pytest
-from paceline.runtime.machine.resources import available_cpus, local_resources
+from paceline.common.runtime.machine.resources import available_cpus, local_resources
+from paceline.common.types import wire
+from paceline.common.types.workers import ComputeResources
 from paceline.speculation.calibration import MIN_TOKENS, RunningCalibration
 from paceline.speculation.processors import may_draft_ahead
-from paceline.types import wire
-from paceline.types.workers import ComputeResources
 
 
 def cpu(cpus, threads, host="a"):

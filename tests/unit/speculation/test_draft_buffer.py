@@ -7,8 +7,8 @@ from operator import mul
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from paceline.common.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, find_path, join_paths
 from paceline.speculation.draft_buffer import DraftBuffer
-from paceline.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, find_path, join_paths
 
 from tests.packed_drafts import path_after
 

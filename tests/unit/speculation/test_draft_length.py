@@ -3,12 +3,12 @@
 import random
 
 import pytest
+from paceline.common.types.messages import Proposal
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.drafters.interface import DraftRequest
 from paceline.speculation.acceptance import AcceptanceTable
 from paceline.speculation.length import LengthPolicy
 from paceline.speculation.pricing import FREE, Prices
-from paceline.types.messages import Proposal
-from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.unit.draft.draft_kit import session
 

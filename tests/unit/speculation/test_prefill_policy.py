@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass
 
+from paceline.common.types.messages import VerifierLoad
+from paceline.common.types.params import SamplingParams
 from paceline.speculation.prefill_policy import PrefillPolicy
 from paceline.speculation.pricing import Prices
 from paceline.speculation.requests import DraftRequest
-from paceline.types.messages import VerifierLoad
-from paceline.types.params import SamplingParams
 
 LOAD = VerifierLoad(1, 110_000, shares_processor=True, prefill_wait_us=1_000_000)
 SAMPLING = SamplingParams(max_tokens=400)

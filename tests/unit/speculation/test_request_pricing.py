@@ -5,12 +5,12 @@ from dataclasses import dataclass, field
 from itertools import count
 
 import pytest
+from paceline.common.types.messages import Proposal
 from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.pricing import FREE, Prices
 from paceline.speculation.request_pricing import DrafterStats, RequestPricing
 from paceline.speculation.step_costs import StepCosts
-from paceline.types.messages import Proposal
 
 
 def costs(row_s=0.1, batch_size=1):

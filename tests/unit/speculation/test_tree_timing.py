@@ -1,8 +1,8 @@
 """Trees are timed to arrive just before a verifier's step, whatever the two clocks read."""
 
 import pytest
+from paceline.common.types.draft_tree import Commits
 from paceline.speculation.tree_timing import MARGIN_S, DraftRoundTrip, TreeSchedule
-from paceline.types.draft_tree import Commits
 
 STEP_S = 0.008
 STEP_US = 8000

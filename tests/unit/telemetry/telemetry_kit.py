@@ -1,7 +1,7 @@
 """Requests, rounds, runs and steps as the services describe them, for the tests of their spans."""
 
-from paceline.types.facts import DraftPart, DraftRun, RoundFact, StepPart, StepRun
-from paceline.types.messages import (
+from paceline.common.types.facts import DraftPart, DraftRun, RoundFact, StepPart, StepRun
+from paceline.common.types.messages import (
     Finish,
     FinishReason,
     RoundStats,
@@ -11,7 +11,7 @@ from paceline.types.messages import (
     Verdict,
     round_trace,
 )
-from paceline.types.requests import Committed, Completed, Request, SamplingRequest, Waits
+from paceline.common.types.requests import Committed, Completed, Request, SamplingRequest, Waits
 
 A, C, B = TokenSource.ACCEPTED, TokenSource.CORRECTED, TokenSource.BONUS
 REQUEST = Request(

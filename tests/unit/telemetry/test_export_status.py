@@ -8,7 +8,7 @@ import grpc
 import pytest
 from aiohttp import test_utils, web
 from paceline.cli.serving.trace_export import reporting_export
-from paceline.config.common import Telemetry
+from paceline.common.config.common import Telemetry
 from paceline.telemetry import names
 from paceline.telemetry.export_status import check_export
 

@@ -1,9 +1,9 @@
 """The address that the chat page links to."""
 
 import pytest
-from paceline.config.common import Telemetry
-from paceline.config.loading import parse
-from paceline.types.errors import InvalidRequest
+from paceline.common.config.common import Telemetry
+from paceline.common.config.loading import parse
+from paceline.common.types.errors import InvalidRequest
 
 
 @pytest.mark.parametrize("url", ["", "http://127.0.0.1:16686", "http://[::1]:16686/", "https://example.com/jaeger"])

@@ -6,8 +6,8 @@ import grpc
 import pytest
 from aiohttp import test_utils, web
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2_grpc as service_grpc
-from paceline.config.common import Telemetry
-from paceline.runtime.rpc.certificates import Certificates
+from paceline.common.config.common import Telemetry
+from paceline.common.runtime.rpc.certificates import Certificates
 from paceline.telemetry import metering, names
 from paceline.telemetry.environment import destination
 from paceline.telemetry.provider import extract, setup

@@ -10,17 +10,17 @@ import grpc
 import pytest
 from opentelemetry import trace as otel
 from opentelemetry.context import Context
-from paceline.config.common import Telemetry
-from paceline.config.loading import parse
+from paceline.common.config.common import Telemetry
+from paceline.common.config.loading import parse
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.messages import NO_TRACE, Trace
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import Request
 from paceline.router.spans import NoSpans
 from paceline.telemetry import names, provider
 from paceline.telemetry.provider import QUEUE_SPANS, SdkLogFilter, Tracing, extract, inject, is_sampled, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.telemetry.worker_spans import DraftSpans, VerifierSpans
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import NO_TRACE, Trace
-from paceline.types.params import SamplingParams
-from paceline.types.requests import Request
 
 from tests.unit.telemetry.telemetry_collector import collecting
 from tests.unit.telemetry.telemetry_kit import CALLER, REQUEST, UNSAMPLED, completed, fact, part, run, step

@@ -6,17 +6,17 @@ import json
 
 import pytest
 from opentelemetry.proto.trace.v1.trace_pb2 import Status
+from paceline.common.types.errors import Unavailable
+from paceline.common.types.facts import RoundFact
+from paceline.common.types.messages import NO_TRACE, Trace
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import Request, SamplingRequest, Toolbox, ToolCall, ToolResult
 from paceline.router.spans import RequestSpan
 from paceline.router.spans import RouterSpans as RouterSeam
 from paceline.telemetry import names
 from paceline.telemetry.provider import MAX_LINKS, Tracing, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.telemetry.worker_spans import DraftSpans, VerifierSpans
-from paceline.types.errors import Unavailable
-from paceline.types.facts import RoundFact
-from paceline.types.messages import NO_TRACE, Trace
-from paceline.types.params import SamplingParams
-from paceline.types.requests import Request, SamplingRequest, Toolbox, ToolCall, ToolResult
 
 from tests.unit.telemetry.telemetry_collector import Collector, collecting
 from tests.unit.telemetry.telemetry_kit import CALLER, REQUEST, UNSAMPLED, B, completed, fact, lost, part, run, step

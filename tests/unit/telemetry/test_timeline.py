@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from paceline.common.types.facts import DRAINING, VerifierChange
+from paceline.common.types.messages import NO_TRACE, Timing
+from paceline.common.types.requests import Waits
 from paceline.telemetry import names
 from paceline.telemetry.timeline import Timeline
-from paceline.types.facts import DRAINING, VerifierChange
-from paceline.types.messages import NO_TRACE, Timing
-from paceline.types.requests import Waits
 
 from tests.unit.telemetry.telemetry_kit import fact, lost
 

@@ -4,12 +4,12 @@ import json
 from itertools import combinations, pairwise
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import Toolbox
 from paceline.text.adaptation.adapter import Adapter
 from paceline.text.chat import ChatTemplate
 from paceline.text.messages import text_parts
 from paceline.text.templates import CompiledTemplate
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import Toolbox
 
 from tests.acceptance.conversations import Chat
 from tests.scripted_model import Script, scripted_cluster, tokenizer_files

@@ -6,10 +6,10 @@ import struct
 from urllib.parse import quote
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.images import MAX_FILE_BYTES
 from paceline.text.images.decoding import FORMATS, open_image, render
 from paceline.text.images.limits import check_file
-from paceline.types.errors import InvalidRequest
-from paceline.types.images import MAX_FILE_BYTES
 from PIL import Image, ImageDraw, PngImagePlugin
 
 from bench.lib.pictures import file_of, huge_png

@@ -6,6 +6,7 @@ import re
 from functools import cache
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.fake.tokenizer import IM_END
 from paceline.engine.grammar import make_grammars
 from paceline.router.chat.custom_tools import input_of
@@ -17,7 +18,6 @@ from paceline.text.chat_output import ChatOutputParser, OutputSpec
 from paceline.text.codec import TextCodec
 from paceline.text.reasoning import Block
 from paceline.text.tools.formats import FORMATS
-from paceline.types.errors import InvalidRequest
 
 from tests.scripted_model import tokenizer_files
 

@@ -3,9 +3,9 @@
 import json
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
 from paceline.text.media import restore_media, separate_media
 from paceline.text.pool import TextPool
-from paceline.types.errors import InvalidRequest
 
 DATA = "QUJD" * 1000
 MAX_BYTES = 2000

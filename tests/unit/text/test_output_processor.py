@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.messages import Finish, FinishReason
+from paceline.common.types.params import SamplingParams
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import OutputProcessor, resume
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import Finish, FinishReason
-from paceline.types.params import SamplingParams
 
 from tests.unit.text.tokenizers_kit import KINDS
 from tests.unit.verifier.verifier_kit import EOS, Words, opening

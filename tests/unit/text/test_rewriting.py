@@ -4,14 +4,14 @@ import json
 from dataclasses import replace
 
 import pytest
+from paceline.common.types import wire
+from paceline.common.types.params import MAX_REWRITTEN_TOKENS
+from paceline.common.types.requests import Toolbox, ToolResult
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
 from paceline.text.pool import TextPool
 from paceline.text.rewriting import encode_rewritten, rewrite
-from paceline.types import wire
-from paceline.types.params import MAX_REWRITTEN_TOKENS
-from paceline.types.requests import Toolbox, ToolResult
 
 from tests.unit.verifier.verifier_kit import opening
 

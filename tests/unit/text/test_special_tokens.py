@@ -4,11 +4,11 @@ import random
 from functools import partial
 
 import pytest
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.requests import PromptOptions
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
 from paceline.text.output_processor import resume
-from paceline.types.params import SamplingParams
-from paceline.types.requests import PromptOptions
 
 from tests.unit.text.tokenizers_kit import KINDS, SPECIAL, byte_fallback
 

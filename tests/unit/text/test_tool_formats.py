@@ -5,11 +5,11 @@ from collections.abc import Iterable, Sequence
 from typing import get_args
 
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.chat import Delta, ParsedArguments, ParsedCall, ParsedText
 from paceline.text.tools.formats import FORMATS, detect_format
 from paceline.text.tools.parser import ToolCallParser
 from paceline.text.tools.scanner import MAX_TEXT_CHARS
-from paceline.types.chat import Delta, ParsedArguments, ParsedCall, ParsedText
 
 from tests.unit.text.tool_outputs import COUNT, NAMES, WRITERS, Output, outputs
 

@@ -3,12 +3,12 @@
 import json
 
 import pytest
+from paceline.common.types.chat import ToolOptions
 from paceline.engine.fake.tokenizer import IM_END
 from paceline.router.chat.tool_plan import plan_tools
 from paceline.text.chat_format import ChatFormat
 from paceline.text.tools.formats import FORMATS
 from paceline.text.tools.scanner import MAX_NAME_CHARS
-from paceline.types.chat import ToolOptions
 
 from tests.unit.engine.test_native_tool_grammar import Constraint, vocabulary
 from tests.unit.text.tool_damage import read

@@ -5,15 +5,15 @@ import sys
 from functools import cache
 
 import pytest
+from paceline.common.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
+from paceline.common.types.images import PLACEHOLDER_FILE, ImageTokens
+from paceline.common.types.requests import PromptOptions, Toolbox
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import COUNTED_EXCESS, RequestTexts, encode
 from paceline.text.token_cache import TokenCache
 from paceline.text.tokenizer_config import TEMPLATE_FILE
 from paceline.text.windows import WINDOW_CHARACTERS, encode_in_windows
-from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
-from paceline.types.images import PLACEHOLDER_FILE, ImageTokens
-from paceline.types.requests import PromptOptions, Toolbox
 from tokenizers import AddedToken, Regex, Tokenizer, models, normalizers, pre_tokenizers, processors, trainers
 
 from tests.unit.text.tokenizers_kit import KINDS

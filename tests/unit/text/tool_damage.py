@@ -9,10 +9,10 @@ import re
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
+from paceline.common.types.chat import ParsedCall, ParsedText
 from paceline.text.tools.formats import FORMATS
 from paceline.text.tools.parser import ToolCallParser
 from paceline.text.tools.syntax import BareKeys, CallObject, Json, Keywords, Tags, fill
-from paceline.types.chat import ParsedCall, ParsedText
 
 from tests.unit.text.tool_samples import TYPED, canonical, random_arguments
 

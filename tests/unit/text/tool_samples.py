@@ -2,8 +2,8 @@
 
 import json
 
+from paceline.common.types.chat import ParsedCall, ParsedText
 from paceline.text.tools.parser import ToolCallParser
-from paceline.types.chat import ParsedCall, ParsedText
 
 TIDE = {"properties": {"port": {"type": "string"}, "days": {"type": "integer"}}, "required": ["port"]}
 ARGUMENTS = {"port": "Cork", "days": 2}

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from paceline.datasets import CacheSpec, Sample
+from paceline.cache.targets import CacheSpec, Sample
 
 LAYERS = (-1, 1, 3)
 HIDDEN = 4

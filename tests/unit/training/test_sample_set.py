@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import numpy as np
-from paceline.datasets import TargetCacheWriter, seal
+from paceline.cache.targets import TargetCacheWriter, seal
 from paceline.training.samples import SampleSet
 
 from tests.unit.training.target_cache_kit import SPEC, sample

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.datasets import CacheSpec, CorruptSample, TargetCache, TargetCacheWriter, seal
-from paceline.datasets.verify import verify
-from paceline.types.errors import InvalidRequest, Unavailable, Unsupported
+from paceline.cache.targets import CacheSpec, CorruptSample, TargetCache, TargetCacheWriter, seal
+from paceline.cache.targets.verify import verify
+from paceline.common.types.errors import InvalidRequest, Unavailable, Unsupported
 
 from tests.unit.training.target_cache_kit import HIDDEN, LAYERS, SPEC, deepspec_read, same, sample
 

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paceline.datasets import TargetCache, TargetCacheWriter, seal
-from paceline.datasets import writer as writer_module
-from paceline.datasets.journal import ENTRY
-from paceline.datasets.verify import verify
-from paceline.types.errors import Unavailable
+from paceline.cache.targets import TargetCache, TargetCacheWriter, seal
+from paceline.cache.targets import writer as writer_module
+from paceline.cache.targets.journal import ENTRY
+from paceline.cache.targets.verify import verify
+from paceline.common.types.errors import Unavailable
 
 from tests.unit.training.target_cache_kit import SPEC, deepspec_read, same, sample
 

@@ -7,20 +7,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paceline.datasets import Sample, TargetCache
-from paceline.datasets.verify import verify
+from paceline.cache.targets import Sample, TargetCache
+from paceline.cache.targets.verify import verify
+from paceline.common.files.completions import CapturedCompletion, CompletionLog, load
+from paceline.common.types.errors import InvalidRequest, Unavailable
+from paceline.common.types.params import SamplingParams
 from paceline.engine.bits import bf16_bits
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.tokenizer import IM_END
 from paceline.engine.interface import HiddenStatesSpec, Slice, StepPlan, StepResult
-from paceline.files.completions import CapturedCompletion, CompletionLog, load
 from paceline.training.capture.__main__ import main
 from paceline.training.capture.conversations import Conversation, read_conversations
 from paceline.training.capture.hidden_states import build_sequences
 from paceline.training.capture.options import command
 from paceline.training.capture.recipe import CaptureRecipe
-from paceline.types.errors import InvalidRequest, Unavailable
-from paceline.types.params import SamplingParams
 
 from tests.unit.training.target_cache_kit import deepspec_read, same
 

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
+from paceline.common.types.errors import Unavailable
 from paceline.training.__main__ import main
 from paceline.training.capture.options import command as capture_command
 from paceline.training.prompts import DOMAINS
 from paceline.training.quick import Interrupted, QuickSettings, prepare_cache
-from paceline.types.errors import Unavailable
 
 from tests.unit.training.training_kit import recipe_for, write_cache
 

@@ -7,11 +7,11 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
 from paceline.training.prompts import DOMAINS, prompts
 from paceline.training.prompts.__main__ import main
 from paceline.training.prompts.mixing import interleave, shuffled
 from paceline.training.prompts.resources import load_blocks, load_lines
-from paceline.types.errors import InvalidRequest
 
 COUNT = 600
 BENCH = Path(__file__).parents[3] / "bench" / "prompts"

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.hidden import checkpoint
 from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.loader import resolver
@@ -15,7 +16,6 @@ from paceline.training import setup
 from paceline.training.recipe import Recipe
 from paceline.training.samples import SampleSet, anchor_positions
 from paceline.training.trainer import DRAFTER_FOLDER, TrainingReport, loss_weights_at
-from paceline.types.errors import InvalidRequest
 
 from tests.unit.training.training_kit import losses, recipe_for, run_context, write_cache
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from paceline.datasets import CacheSpec, Sample, TargetCacheWriter, seal
+from paceline.cache.targets import CacheSpec, Sample, TargetCacheWriter, seal
 from paceline.training import setup
 from paceline.training.distributed import ProcessGroup
 from paceline.training.recipe import Recipe

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from paceline.datasets import Sample
+from paceline.cache.targets import Sample
+from paceline.common.types.messages import SessionOpen, Verdict
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
-from paceline.types.messages import SessionOpen, Verdict
 from paceline.verifier.capture import CapturePolicy, CapturingEngine
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits

@@ -5,11 +5,11 @@ from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
+from paceline.common.types.messages import TokenLogprobs
 from paceline.engine.interface import Scores
 from paceline.engine.round_engine import BatchResult, EngineFailed, OutputDetails, StepFeatures
 from paceline.engine.round_requests import NO_DRAFTS, RoundRequest, RoundRequests
 from paceline.speculation.step_shape import RowOffer
-from paceline.types.messages import TokenLogprobs
 from paceline.verifier.delegating.process.channel import Sockets
 from paceline.verifier.delegating.process.client import RemoteEngine, wait_until_loaded
 from paceline.verifier.delegating.process.images import serve_images

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 import pytest
+from paceline.common.types.messages import HEAD, NGRAM, RoundStats
+from paceline.common.types.workers import HeadInfo
 from paceline.engine.round_engine import BatchResult
-from paceline.types.messages import HEAD, NGRAM, RoundStats
-from paceline.types.workers import HeadInfo
 
 from tests.unit.verifier.round_engine_kit import make_verifier, step
 from tests.unit.verifier.verifier_kit import opening, plain, task

@@ -12,17 +12,17 @@ from weakref import WeakSet
 
 import numpy as np
 import pytest
+from paceline.cache.prefixes.arena import Arena
+from paceline.cache.prefixes.blocks import HEADER_BYTES
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.record import Link
+from paceline.cache.prefixes.tiers import TieredCache, WritePolicy
+from paceline.common.runtime.rpc.trust import OPEN
+from paceline.common.types import wire
+from paceline.common.types.messages import ResyncReason
+from paceline.common.types.wire.columns import to_verdicts
 from paceline.engine.kv_cache.block_cache import CacheDescription
 from paceline.engine.kv_cache.block_layout import PIECE_BYTES, Block, BlockLayout, LayerGroup, Part, piece_sizes
-from paceline.prefix_cache.arena import Arena
-from paceline.prefix_cache.blocks import HEADER_BYTES
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.record import Link
-from paceline.prefix_cache.tiers import TieredCache, WritePolicy
-from paceline.runtime.rpc.trust import OPEN
-from paceline.types import wire
-from paceline.types.messages import ResyncReason
-from paceline.types.wire.columns import to_verdicts
 from paceline.v1.verifier_pb2 import VerdictColumns
 from paceline.verifier.delegating.executor import DelegatingExecutor
 from paceline.verifier.delegating.result_loop import ResultLoop

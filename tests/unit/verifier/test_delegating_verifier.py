@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
+from paceline.common.types.features import FeatureWant, Feed
+from paceline.common.types.messages import ResyncReason
 from paceline.engine import round_probe, round_timing
 from paceline.engine.round_engine import EngineFailed
-from paceline.types.features import FeatureWant, Feed
-from paceline.types.messages import ResyncReason
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.common_pb2 import ReleaseRequest
 from paceline.verifier.delegating.features import FeatureCache

@@ -9,10 +9,10 @@ from operator import mul
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from paceline.common.types import wire
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.messages import Proposal
 from paceline.speculation.draft_scheduler import DraftOffer, select, select_packed
-from paceline.types import wire
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import Proposal
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits

@@ -5,12 +5,12 @@ import threading
 from contextlib import closing, contextmanager
 
 import pytest
+from paceline.common.types.errors import InvalidRequest, Unavailable
+from paceline.common.types.images import ImageTokens, Pixels
 from paceline.engine.interface import AddedImage
 from paceline.engine.kv_cache.block_cache import CacheDescription
 from paceline.engine.kv_cache.block_layout import BlockLayout, LayerGroup, Part
 from paceline.engine.round_engine import EngineFailed
-from paceline.types.errors import InvalidRequest, Unavailable
-from paceline.types.images import ImageTokens, Pixels
 from paceline.verifier.delegating.process.calls import CallFailed
 from paceline.verifier.ledger import SessionLedger
 from paceline.verifier.tiers.chain import Chain

@@ -4,6 +4,11 @@ import socket
 import threading
 
 import pytest
+from paceline.common.types import wire
+from paceline.common.types.draft_tree import Trees
+from paceline.common.types.images import ImageSpan
+from paceline.common.types.messages import Proposer, TokenLogprobs
+from paceline.common.types.params import Grammar, GrammarKind, SamplingParams
 from paceline.engine.interface import Scores
 from paceline.engine.round_engine import (
     BatchResult,
@@ -14,13 +19,8 @@ from paceline.engine.round_engine import (
     OutputDetails,
     StepFeatures,
 )
-from paceline.sampling.sampler import NO_TOKEN
+from paceline.engine.sampling.sampler import NO_TOKEN
 from paceline.speculation.draft_buffer import rows_by_lease
-from paceline.types import wire
-from paceline.types.draft_tree import Trees
-from paceline.types.images import ImageSpan
-from paceline.types.messages import Proposer, TokenLogprobs
-from paceline.types.params import Grammar, GrammarKind, SamplingParams
 from paceline.verifier.delegating.process.channel import Channel, decode, encode_frame
 
 from tests.unit.verifier.verifier_kit import opening, paths, tree

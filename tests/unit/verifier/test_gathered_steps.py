@@ -1,6 +1,6 @@
 """A router that is behind gets several steps in one message."""
 
-from paceline.types import wire
+from paceline.common.types import wire
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.streams import MAX_GATHERED_BYTES, VerdictStream
 

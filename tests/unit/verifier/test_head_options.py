@@ -1,8 +1,8 @@
 """Which of vLLM's speculative configurations a verifier accepts."""
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.head import checked_options, locate
 
 

@@ -2,9 +2,9 @@
 
 from types import SimpleNamespace
 
+from paceline.common.runtime.threads.compute import ComputeThread
+from paceline.common.types.images import ImageSpan, Pixels
 from paceline.engine.vision.images import StoredImage
-from paceline.runtime.threads.compute import ComputeThread
-from paceline.types.images import ImageSpan, Pixels
 from paceline.verifier.native.image_encoder import ImageEncoder
 from paceline.verifier.native.verifier import ImageWait
 

@@ -4,11 +4,11 @@ import asyncio
 import threading
 
 import pytest
+from paceline.common.types.errors import InvalidRequest, Overloaded
+from paceline.common.types.images import ImageSpan, ImageSupport, ImageTokens, Pixels
+from paceline.common.types.messages import SessionOpen
+from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import AddedImage
-from paceline.types.errors import InvalidRequest, Overloaded
-from paceline.types.images import ImageSpan, ImageSupport, ImageTokens, Pixels
-from paceline.types.messages import SessionOpen
-from paceline.types.params import SamplingParams
 from paceline.verifier.image_store import ImageStore
 
 from tests.waiting import until

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from paceline.types.messages import Fence, PrefixDigest, Resync, ResyncReason, SessionOpen, TokenSource, Verdict
-from paceline.types.params import SamplingParams
+from paceline.common.types.messages import Fence, PrefixDigest, Resync, ResyncReason, SessionOpen, TokenSource, Verdict
+from paceline.common.types.params import SamplingParams
 from paceline.verifier.ledger import FRESH, Repeat, SessionLedger, unknown_session_resync
 
 OPENING = SessionOpen("s", 7, "r", (1, 2, 3, 4), 3, SamplingParams())

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from paceline.types.messages import (
+from paceline.common.types.messages import (
     Finish,
     FinishReason,
     Resync,

@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.config.verifier import CaptureConfig, TargetEngineConfig, VerifierConfig
-from paceline.datasets import Sample, TargetCache, TargetCacheWriter
-from paceline.datasets.verify import verify
+from paceline.cache.targets import Sample, TargetCache, TargetCacheWriter
+from paceline.cache.targets.verify import verify
+from paceline.common.config.verifier import CaptureConfig, TargetEngineConfig, VerifierConfig
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SamplingParams
 from paceline.engine.bits import bf16_bits
 from paceline.engine.interface import HiddenStatesSpec, Slice, StepPlan
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SamplingParams
 from paceline.verifier.capture import CapturePolicy
 from paceline.verifier.capture_assembly import build_capture
 from paceline.verifier.capture_store import CacheRotation, CaptureStore

@@ -5,8 +5,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from paceline.config.common import Telemetry
-from paceline.datasets import TargetCache
+from paceline.cache.targets import TargetCache
+from paceline.common.config.common import Telemetry
 from paceline.telemetry import metering, names
 from paceline.verifier.capture_assembly import Capture
 from paceline.verifier.capture_metrics import register_capture_metrics

@@ -5,8 +5,8 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from paceline.types.draft_tree import Trees
-from paceline.types.messages import MAX_CREDIT, ResyncReason, StepReport, Trace, round_trace
+from paceline.common.types.draft_tree import Trees
+from paceline.common.types.messages import MAX_CREDIT, ResyncReason, StepReport, Trace, round_trace
 from paceline.verifier.streams import VerdictStreams
 
 from tests.packed_drafts import path_after

@@ -1,8 +1,8 @@
 """Routing, flow control and backfill of context features."""
 
+from paceline.common.types.features import FeatureChunk, FeatureWant, Feed
+from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import Slice, StepPlan
-from paceline.types.features import FeatureChunk, FeatureWant, Feed
-from paceline.types.params import SamplingParams
 from paceline.verifier.feeds import CHUNK_BYTES, FeatureFeeds, FeatureRange
 
 ROW = 4

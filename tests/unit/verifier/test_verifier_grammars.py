@@ -8,14 +8,14 @@ from dataclasses import replace
 import grpc
 import pytest
 import torch
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.types import wire
+from paceline.common.types.errors import InvalidRequest, Overloaded, Unsupported
+from paceline.common.types.messages import SessionOpen
+from paceline.common.types.params import Grammar, GrammarKind, SamplingParams
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.grammar import make_grammars
-from paceline.runtime.rpc.server import WorkerServer
 from paceline.text.codec import TextCodec
-from paceline.types import wire
-from paceline.types.errors import InvalidRequest, Overloaded, Unsupported
-from paceline.types.messages import SessionOpen
-from paceline.types.params import Grammar, GrammarKind, SamplingParams
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier import grammars

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from paceline.types import wire
+from paceline.common.types import wire
 from paceline.v1 import verifier_pb2 as pb
 
 from tests.unit.router.router_kit import ask, cluster, collect

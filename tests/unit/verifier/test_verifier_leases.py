@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from paceline.types.errors import InvalidRequest, Overloaded, StaleLease, Unavailable
-from paceline.types.messages import (
+from paceline.common.types.errors import InvalidRequest, Overloaded, StaleLease, Unavailable
+from paceline.common.types.messages import (
     NO_TRACE,
     Trace,
 )

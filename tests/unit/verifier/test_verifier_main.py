@@ -6,10 +6,10 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.config.loading import parse
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.loading import parse
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.text import codec as text
-from paceline.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub

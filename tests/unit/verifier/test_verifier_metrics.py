@@ -1,10 +1,10 @@
 """The verifier's metrics after known steps."""
 
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.record import Link, Record
-from paceline.prefix_cache.tiers import TieredCache
-from paceline.types.facts import StepRun
-from paceline.types.messages import StepReport
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.record import Link, Record
+from paceline.cache.prefixes.tiers import TieredCache
+from paceline.common.types.facts import StepRun
+from paceline.common.types.messages import StepReport
 from paceline.verifier.metrics import VerifierMetrics
 
 from tests.unit.verifier.verifier_kit import make_verifier, opening, run_step, task

@@ -7,11 +7,7 @@ from dataclasses import dataclass, replace
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from paceline.engine import isolation
-from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
-from paceline.engine.interface import StepPlan
-from paceline.text.codec import TextCodec
-from paceline.types.messages import (
+from paceline.common.types.messages import (
     Fence,
     PrefixDigest,
     Proposal,
@@ -22,7 +18,11 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.params import SamplingParams, VerificationMode
+from paceline.common.types.params import SamplingParams, VerificationMode
+from paceline.engine import isolation
+from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
+from paceline.engine.interface import StepPlan
+from paceline.text.codec import TextCodec
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 from torch import Tensor

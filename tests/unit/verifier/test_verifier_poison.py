@@ -5,10 +5,10 @@ from typing import Any, cast
 
 import grpc
 import pytest
-from paceline.sampling.logits_processors import LogitsProcessor
+from paceline.common.types.messages import Resync, ResyncReason, VerifyResult
+from paceline.common.types.params import SamplingParams
+from paceline.engine.sampling.logits_processors import LogitsProcessor
 from paceline.text.output_processor import Detokenizer
-from paceline.types.messages import Resync, ResyncReason, VerifyResult
-from paceline.types.params import SamplingParams
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierSession
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from paceline.types.messages import SessionOpen, Verdict
+from paceline.common.types.messages import SessionOpen, Verdict
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import PREEMPT_IDLE_S
 

@@ -4,11 +4,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.redis_store import RedisBlockStore
+from paceline.cache.prefixes.tiers import TieredCache, WritePolicy
+from paceline.common.redis_client.keyspace import RECORD_PREFIX
 from paceline.engine.fake.engine import FakeOptions
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.redis_store import RedisBlockStore
-from paceline.prefix_cache.tiers import TieredCache, WritePolicy
-from paceline.redis_client.keyspace import RECORD_PREFIX
 
 from tests.redis_servers import redis_client, redis_server, run_command
 from tests.unit.verifier.test_verifier_prefixes import BLOCK, PROMPT, node

@@ -7,18 +7,18 @@ from dataclasses import dataclass, replace
 
 import pytest
 import torch
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.tiers import TieredCache, WritePolicy
+from paceline.common.runtime.rpc.trust import OPEN
+from paceline.common.runtime.threads.compute import ComputeThread
+from paceline.common.types.messages import SessionOpen, Verdict
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.fake.features import HIDDEN_SIZE
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.tiers import TieredCache, WritePolicy
-from paceline.runtime.rpc.trust import OPEN
-from paceline.runtime.threads.compute import ComputeThread
 from paceline.text.codec import TextCodec
-from paceline.types.messages import SessionOpen, Verdict
 from paceline.verifier.ledger import SessionLedger
 from paceline.verifier.native.executor import NativeExecutor
 from paceline.verifier.native.verifier import NativeVerifier

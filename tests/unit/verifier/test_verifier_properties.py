@@ -6,9 +6,9 @@ from typing import Any
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from paceline.common.types.errors import Overloaded, StaleLease
+from paceline.common.types.messages import Resync, SessionOpen, Verdict, VerifyResult, VerifyTask
 from paceline.engine.interface import StepPlan
-from paceline.types.errors import Overloaded, StaleLease
-from paceline.types.messages import Resync, SessionOpen, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.verifier import StepOutput
 

@@ -5,15 +5,23 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from paceline.common.types import wire
+from paceline.common.types.messages import (
+    DraftResult,
+    Fence,
+    PrefixDigest,
+    Proposal,
+    SparseDistribution,
+    Verdict,
+    VerifyTask,
+)
+from paceline.common.types.params import SamplingParams, VerificationMode
 from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.router.rounds.drafts.requests import truncate_to_vocab
 from paceline.text.codec import TextCodec
-from paceline.types import wire
-from paceline.types.messages import DraftResult, Fence, PrefixDigest, Proposal, SparseDistribution, Verdict, VerifyTask
-from paceline.types.params import SamplingParams, VerificationMode
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 

@@ -6,15 +6,13 @@ from typing import Any
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from paceline.engine.fake.engine import FakeEngine
-from paceline.engine.kv_cache.blocks import Blocks
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.record import Link, Record
-from paceline.prefix_cache.tiers import TieredCache
-from paceline.runtime.worker.service import DRAIN_SESSION_TTL_S
-from paceline.types import wire
-from paceline.types.facts import StepRun
-from paceline.types.messages import (
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.record import Link, Record
+from paceline.cache.prefixes.tiers import TieredCache
+from paceline.common.runtime.worker.service import DRAIN_SESSION_TTL_S
+from paceline.common.types import wire
+from paceline.common.types.facts import StepRun
+from paceline.common.types.messages import (
     NO_TRACE,
     Resync,
     ResyncReason,
@@ -22,6 +20,8 @@ from paceline.types.messages import (
     TokenSource,
     Verdict,
 )
+from paceline.engine.fake.engine import FakeEngine
+from paceline.engine.kv_cache.blocks import Blocks
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.service import FILE_CHUNK_BYTES, SERVICE_NAME

@@ -1,11 +1,11 @@
 """Fault isolation in the service: malformed rounds, lost streams and engine failures."""
 
 import pytest
-from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
-from paceline.types import wire
-from paceline.types.errors import InvalidRequest, Overloaded
-from paceline.types.facts import StepRun
-from paceline.types.messages import (
+from paceline.common.runtime.rpc.server import MAX_MESSAGE_BYTES
+from paceline.common.types import wire
+from paceline.common.types.errors import InvalidRequest, Overloaded
+from paceline.common.types.facts import StepRun
+from paceline.common.types.messages import (
     Resync,
     ResyncReason,
     StepReport,

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from paceline.types.facts import StepPart
-from paceline.types.messages import SessionOpen, Verdict
+from paceline.common.types.facts import StepPart
+from paceline.common.types.messages import SessionOpen, Verdict
 from paceline.verifier.native.verifier import NativeVerifier
 
 from tests.unit.verifier.verifier_kit import VOCAB, ScriptedEngine, make_verifier, opening, plain, task

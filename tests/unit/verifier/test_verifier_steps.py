@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
+from paceline.common.runtime.threads.compute import ComputeThread
+from paceline.common.types.messages import StepReport, VerifyResult
+from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import Slice, StepPlan, StepResult
-from paceline.runtime.threads.compute import ComputeThread
-from paceline.types.messages import StepReport, VerifyResult
-from paceline.types.params import SamplingParams
 from paceline.verifier.native.step_loop import StepLoop
 from paceline.verifier.verifier import StepOutput
 

@@ -4,12 +4,12 @@ from copy import copy
 from dataclasses import replace
 
 import pytest
+from paceline.common.types import wire
+from paceline.common.types.draft_tree import Trees, pack_fractions
+from paceline.common.types.messages import GRAMMAR, ResyncReason
+from paceline.common.types.params import VerificationMode
+from paceline.common.types.workers import HeadInfo
 from paceline.engine.round_engine import BatchResult, ChosenDrafts
-from paceline.types import wire
-from paceline.types.draft_tree import Trees, pack_fractions
-from paceline.types.messages import GRAMMAR, ResyncReason
-from paceline.types.params import VerificationMode
-from paceline.types.workers import HeadInfo
 
 from tests.unit.verifier import round_engine_kit as delegating
 from tests.unit.verifier.test_verifier_credit import update

@@ -8,15 +8,8 @@ from functools import cache
 from typing import Any
 
 import torch
-from paceline.engine.interface import EngineInfo, FeatureRows, Slice, StepPlan, StepResult
-from paceline.engine.kv_cache.blocks import Blocks
-from paceline.engine.kv_cache.pages import BlockTable, KvRequest
-from paceline.engine.kv_cache.prefix import make_salt
-from paceline.engine.kv_cache.sizes import PAGE
-from paceline.sampling.sampler import Row, sample
-from paceline.text.output_processor import Detokenizer
-from paceline.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, TreeUpdate, join_paths, pack_fractions
-from paceline.types.messages import (
+from paceline.common.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, TreeUpdate, join_paths, pack_fractions
+from paceline.common.types.messages import (
     Fence,
     PrefixDigest,
     Proposal,
@@ -26,7 +19,14 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.params import SamplingParams
+from paceline.common.types.params import SamplingParams
+from paceline.engine.interface import EngineInfo, FeatureRows, Slice, StepPlan, StepResult
+from paceline.engine.kv_cache.blocks import Blocks
+from paceline.engine.kv_cache.pages import BlockTable, KvRequest
+from paceline.engine.kv_cache.prefix import make_salt
+from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.sampling.sampler import Row, sample
+from paceline.text.output_processor import Detokenizer
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 

@@ -8,16 +8,16 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.engine.interface import StepPlan, StepResult
-from paceline.runtime.rpc.server import WorkerServer
-from paceline.types import wire
-from paceline.types.messages import (
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.types import wire
+from paceline.common.types.messages import (
     SessionOpen,
     StepReport,
     Verdict,
     VerifyResult,
     VerifyTask,
 )
+from paceline.engine.interface import StepPlan, StepResult
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier.native.verifier import NativeVerifier

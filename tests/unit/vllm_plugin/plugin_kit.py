@@ -4,15 +4,15 @@ import asyncio
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.runtime.rpc.trust import OPEN
+from paceline.common.runtime.worker.lifecycle import create_worker_server
+from paceline.common.types.vocabulary import VocabularyDigest
+from paceline.common.types.workers import Side, VerifierInfo
 from paceline.draft.assembly import OfferedDrafter, describe
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
-from paceline.runtime.machine.ports import Reservation
-from paceline.runtime.rpc.trust import OPEN
-from paceline.runtime.worker.lifecycle import create_worker_server
-from paceline.types.vocabulary import VocabularyDigest
-from paceline.types.workers import Side, VerifierInfo
 from paceline.v1 import common_pb2 as common
 from paceline.vllm_adapter.plugin.client import DraftClient, NewTokens
 from paceline.vllm_adapter.plugin.options import parse_options

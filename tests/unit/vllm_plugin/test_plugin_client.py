@@ -5,14 +5,14 @@ import threading
 from contextlib import aclosing
 
 import pytest
+from paceline.common.runtime.rpc.trust import Trust
+from paceline.common.types import wire
+from paceline.common.types.messages import Proposal
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.vocabulary import VocabularyDigest
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeOptions
-from paceline.runtime.rpc.trust import Trust
-from paceline.types import wire
-from paceline.types.messages import Proposal
-from paceline.types.params import SamplingParams
-from paceline.types.vocabulary import VocabularyDigest
 from paceline.v1 import common_pb2 as common
 from paceline.vllm_adapter.plugin import discovery
 from paceline.vllm_adapter.plugin.worker import RENEW_AHEAD_ROUNDS

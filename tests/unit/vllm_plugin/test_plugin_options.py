@@ -2,8 +2,8 @@ import subprocess
 import sys
 
 import pytest
-from paceline.runtime.rpc.trust import VARIABLE
-from paceline.types.errors import InvalidRequest
+from paceline.common.runtime.rpc.trust import VARIABLE
+from paceline.common.types.errors import InvalidRequest
 from paceline.vllm_adapter.plugin.options import parse_options
 
 DRAFTS = {"drafts": ["127.0.0.1:7000"]}

@@ -4,16 +4,16 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.runtime.threads.compute import ComputeThread
+from paceline.common.types.messages import SessionOpen
+from paceline.common.types.params import SamplingParams
 from paceline.draft.assembly import assemble
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import served_files
-from paceline.runtime.threads.compute import ComputeThread
 from paceline.text.codec import TextCodec
-from paceline.types.messages import SessionOpen
-from paceline.types.params import SamplingParams
 
 K = 4
 THREAD = ComputeThread("draft")  # every engine of a process must run on the same thread

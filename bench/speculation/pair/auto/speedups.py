@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from paceline.config.draft import DraftConfig
-from paceline.types.params import SamplingParams
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.params import SamplingParams
 
 from bench.lib import stats
 from bench.lib.arguments import prompts

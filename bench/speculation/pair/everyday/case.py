@@ -2,7 +2,7 @@
 
 from argparse import Namespace
 
-from paceline.types.workers import AUTO
+from paceline.common.types.workers import AUTO
 
 from bench.everyday import figures
 from bench.everyday.collector import Collector, Samples

@@ -25,8 +25,8 @@ from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
 
+from paceline.common.types.workers import AUTO
 from paceline.engine.backends.cpu import native
-from paceline.types.workers import AUTO
 
 from bench.everyday.options import add_list_option, case_name, everyday_parser, model_name
 from bench.everyday.runner import Case, run_cases

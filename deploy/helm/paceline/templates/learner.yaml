@@ -49,7 +49,7 @@ volumeMounts:
       {{- end }}
       containers:
         - name: learner
-          command: [python, -m, paceline.learner, --config, /etc/paceline/config/config.yaml]
+          command: [python, -m, paceline.training.learner, --config, /etc/paceline/config/config.yaml]
           {{- $device := empty .values.device | ternary dict (dict "limits" (dict .values.device "1")) }}
           resources: {{ merge $device .values.resources | toJson }}
           {{- include "paceline.learner.container" . | nindent 10 }}

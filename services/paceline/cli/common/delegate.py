@@ -5,8 +5,8 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-from paceline.runtime.programs.interpreter import module_command
-from paceline.terminal.errors import require
+from paceline.common.runtime.programs.interpreter import module_command
+from paceline.common.terminal.errors import require
 
 
 def exec_module(module: str, arguments: Sequence[str], *, extra: str = "train") -> NoReturn:

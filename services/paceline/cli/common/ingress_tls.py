@@ -10,7 +10,7 @@ from typing import Any
 import click
 import grpc
 
-from paceline.terminal.errors import BadInput
+from paceline.common.terminal.errors import BadInput
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _OPTIONS = (

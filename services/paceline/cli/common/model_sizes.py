@@ -4,9 +4,9 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
+from paceline.common.files.paths import expand_path
+from paceline.common.types.errors import InvalidRequest, reason_of
 from paceline.engine.loader.names import ModelName
-from paceline.files.paths import expand_path
-from paceline.types.errors import InvalidRequest, reason_of
 
 
 @dataclass(frozen=True, slots=True)

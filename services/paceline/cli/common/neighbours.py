@@ -5,10 +5,10 @@ from dataclasses import replace
 from typing import Any
 
 from paceline.cli.common.router_http import RouterHttp
+from paceline.common.terminal.errors import Failure
 from paceline.telemetry import metrics
 from paceline.telemetry.export_status import ExportStatus
 from paceline.telemetry.exposition import parse_samples
-from paceline.terminal.errors import Failure
 
 NEIGHBOURS_PATH = "/internal/neighbours"
 CHECK_ALLOWANCE_S = 30.0  # the router waits for a silent collector as long as an export would

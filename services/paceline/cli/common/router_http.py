@@ -8,9 +8,9 @@ from typing import Any
 
 import httpx
 
-from paceline.runtime.http.client import create_client
-from paceline.runtime.network_settings import BrokenSetting, settings_hint
-from paceline.terminal.errors import Failure
+from paceline.common.runtime.http.client import create_client
+from paceline.common.runtime.network_settings import BrokenSetting, settings_hint
+from paceline.common.terminal.errors import Failure
 
 TIMEOUT_S = 5.0
 DEFAULT_HTTP_URL = "http://127.0.0.1:8000"

@@ -22,9 +22,9 @@ from paceline_client import PacelineError as ClientError
 
 from paceline.cli.common.ingress_tls import tls_options
 from paceline.cli.common.options import address_option, api_key_option, model_option
-from paceline.terminal.controls import escape_controls
-from paceline.terminal.paint import SourceColorizer, legend, use_color
-from paceline.terminal.table import printable
+from paceline.common.terminal.controls import escape_controls
+from paceline.common.terminal.paint import SourceColorizer, legend, use_color
+from paceline.common.terminal.table import printable
 
 INTERACTIVE_RETRY = RetryPolicy(budget_s=5.0)
 """A short retry budget, because an interactive user is waiting and can rerun the command."""

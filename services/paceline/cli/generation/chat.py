@@ -19,12 +19,12 @@ from paceline.cli.common.streaming import (
     show,
     stdout_uses_color,
 )
-from paceline.terminal.blocks import message_in
-from paceline.terminal.controls import escape_controls
-from paceline.terminal.errors import INTERRUPTED, BadInput, Failure, handle_cli_errors, reading, require
-from paceline.terminal.paint import legend
-from paceline.terminal.table import printable
-from paceline.types.chat import CONTEXT_LIMIT, NO_TEMPLATE
+from paceline.common.terminal.blocks import message_in
+from paceline.common.terminal.controls import escape_controls
+from paceline.common.terminal.errors import INTERRUPTED, BadInput, Failure, handle_cli_errors, reading, require
+from paceline.common.terminal.paint import legend
+from paceline.common.terminal.table import printable
+from paceline.common.types.chat import CONTEXT_LIMIT, NO_TEMPLATE
 
 MAX_MESSAGES = 200
 _COMMAND = re.compile(r"/[\w?]+( .*)?")  # a path, a comment of code or several lines are a message
@@ -97,7 +97,7 @@ def _read_piped_line() -> Entry:
 
 def _terminal_reader() -> Callable[[], Entry]:
     require("prompt_toolkit", extra="cli")
-    from paceline.terminal.line_editor import LineEditor  # noqa: PLC0415  # slow to import
+    from paceline.common.terminal.line_editor import LineEditor  # noqa: PLC0415  # slow to import
 
     editor = LineEditor()
 

@@ -16,6 +16,15 @@ from paceline_client import AsyncClient, Model, Speculation
 from paceline.cli.common.ingress_tls import IngressTls, tls_options
 from paceline.cli.common.options import MAX_CONCURRENCY, address_option, api_key_option, model_option
 from paceline.cli.common.streaming import parse_speculation
+from paceline.common.files import output_kinds
+from paceline.common.files.prompts import PromptFormat, load_prompts
+from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.runtime.programs.prompt_options import prompt_format_options
+from paceline.common.terminal.errors import INTERRUPTED, BadInput, Failure, Regression, handle_cli_errors
+from paceline.common.terminal.progress import Step, count_progress
+from paceline.common.terminal.table import printable
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import EVALUATION, PURPOSE
 from paceline.evaluation.baseline import Report, check_comparable, check_drafters, load_baseline
 from paceline.evaluation.conversations import ConversationResult, PromptOptions, run_conversation
 from paceline.evaluation.gate import Comparison, Tolerances, compare
@@ -24,15 +33,6 @@ from paceline.evaluation.report import DEFAULT, PLAIN, Case, Evaluation
 from paceline.evaluation.report_file import write_report
 from paceline.evaluation.report_text import render
 from paceline.evaluation.turns import batches, cache_salts, take_turns
-from paceline.files import output_kinds
-from paceline.files.prompts import PromptFormat, load_prompts
-from paceline.runtime.programs.output_options import OutputPath, check_outputs
-from paceline.runtime.programs.prompt_options import prompt_format_options
-from paceline.terminal.errors import INTERRUPTED, BadInput, Failure, Regression, handle_cli_errors
-from paceline.terminal.progress import Step, count_progress
-from paceline.terminal.table import printable
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import EVALUATION, PURPOSE
 
 _DEFAULTS = Tolerances()
 

@@ -21,12 +21,12 @@ from paceline.cli.common.streaming import (
     show,
     stdout_uses_color,
 )
-from paceline.files.schemas import read_schema
-from paceline.terminal.errors import INTERRUPTED, BadInput, handle_cli_errors, reading
-from paceline.terminal.json_output import print_json
-from paceline.types.chat import NO_TEMPLATE
-from paceline.types.errors import Described, InvalidRequest, reason_of
-from paceline.types.images import FILE_FORMATS, MAX_FILE_BYTES
+from paceline.common.files.schemas import read_schema
+from paceline.common.terminal.errors import INTERRUPTED, BadInput, handle_cli_errors, reading
+from paceline.common.terminal.json_output import print_json
+from paceline.common.types.chat import NO_TEMPLATE
+from paceline.common.types.errors import Described, InvalidRequest, reason_of
+from paceline.common.types.images import FILE_FORMATS, MAX_FILE_BYTES
 
 MAX_PROMPT_CHARS = 4_000_000
 

@@ -15,6 +15,12 @@ import click
 import grpc
 from paceline_client import AsyncClient, Speculation
 
+from paceline.cache.prefixes import maintenance
+from paceline.cache.prefixes.plan import INDEX_SOURCE, RECOVERY_SOURCE, CachePlan
+from paceline.cache.prefixes.segment_file import Frame
+from paceline.cache.prefixes.store import RecordLocation
+from paceline.cache.prefixes.usage_report import total_capacities
+from paceline.cache.targets.layout import MANIFEST_FILE
 from paceline.cli.common.ingress_tls import IngressTls, tls_options
 from paceline.cli.common.model_sizes import BUILTIN_MODEL_NAMES, model_size
 from paceline.cli.common.options import MAX_CONCURRENCY, POSITIVE, address_option, json_option, model_option
@@ -27,25 +33,19 @@ from paceline.cli.operations.status import (
     parse_cache_tiers,
     sum_cache_usage,
 )
-from paceline.datasets.layout import MANIFEST_FILE
+from paceline.common.files.prompts import Prompt, PromptFormat, read_prompts
+from paceline.common.redis_client.address import Address
+from paceline.common.redis_client.discovery import usage
+from paceline.common.runtime.programs.prompt_options import prompt_format_options
+from paceline.common.runtime.rpc.trust import Trust
+from paceline.common.terminal.errors import BadInput, Failure, handle_cli_errors
+from paceline.common.terminal.json_output import print_json
+from paceline.common.terminal.progress import Step, count_progress, percent_progress
+from paceline.common.terminal.sizes import format_bytes
+from paceline.common.types import wire
+from paceline.common.types.errors import Described, InvalidRequest, PacelineError
 from paceline.engine.kv_cache.sizes import PAGE, block_pages
 from paceline.evaluation.conversations import PromptOptions, run_conversation
-from paceline.files.prompts import Prompt, PromptFormat, read_prompts
-from paceline.prefix_cache import maintenance
-from paceline.prefix_cache.plan import INDEX_SOURCE, RECOVERY_SOURCE, CachePlan
-from paceline.prefix_cache.segment_file import Frame
-from paceline.prefix_cache.store import RecordLocation
-from paceline.prefix_cache.usage_report import total_capacities
-from paceline.redis_client.address import Address
-from paceline.redis_client.discovery import usage
-from paceline.runtime.programs.prompt_options import prompt_format_options
-from paceline.runtime.rpc.trust import Trust
-from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
-from paceline.terminal.json_output import print_json
-from paceline.terminal.progress import Step, count_progress, percent_progress
-from paceline.terminal.sizes import format_bytes
-from paceline.types import wire
-from paceline.types.errors import Described, InvalidRequest, PacelineError
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 

@@ -21,13 +21,13 @@ import grpc
 from paceline_client.proxies import DIRECT
 
 from paceline.cli.common.streaming import stdout_uses_color
+from paceline.common.redis_client.local_server import find_program
+from paceline.common.runtime.machine.ports import require_free
+from paceline.common.runtime.programs.interpreter import module_command
+from paceline.common.terminal.errors import Failure, handle_cli_errors
+from paceline.common.types.errors import InvalidRequest, Unavailable
 from paceline.engine.loader import cache_folder, resolver
 from paceline.local.cache import CacheSection, default_folder_bytes
-from paceline.redis_client.local_server import find_program
-from paceline.runtime.machine.ports import require_free
-from paceline.runtime.programs.interpreter import module_command
-from paceline.terminal.errors import Failure, handle_cli_errors
-from paceline.types.errors import InvalidRequest, Unavailable
 from paceline.vllm_adapter import release
 
 ENGINE_TIMEOUT_S = 300.0  # kernels may have to be built first

@@ -9,11 +9,11 @@ import grpc
 from paceline_client.transport import describe_grpc_error
 
 from paceline.cli.common.options import POSITIVE
-from paceline.config.common import ClusterTls
-from paceline.runtime.rpc.trust import NO_TLS, VARIABLE, Trust
-from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
-from paceline.types.errors import InvalidRequest
-from paceline.types.workers import Side
+from paceline.common.config.common import ClusterTls
+from paceline.common.runtime.rpc.trust import NO_TLS, VARIABLE, Trust
+from paceline.common.terminal.errors import BadInput, Failure, handle_cli_errors
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.workers import Side
 from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from paceline.terminal.table import printable
+from paceline.common.terminal.table import printable
 
 
 def learning_lines(learning: Mapping[str, Any]) -> Iterator[str]:

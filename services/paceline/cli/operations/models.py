@@ -5,13 +5,13 @@ import time
 
 import click
 
+from paceline.common.runtime.programs.reminders import Reminders
+from paceline.common.terminal.errors import handle_cli_errors
+from paceline.common.terminal.table import printable
+from paceline.common.types.errors import InvalidRequest, NotFound
 from paceline.engine.loader import cache_folder, resolver
 from paceline.engine.loader.folder_check import check_folder
 from paceline.engine.loader.storage import cached_models
-from paceline.runtime.programs.reminders import Reminders
-from paceline.terminal.errors import handle_cli_errors
-from paceline.terminal.table import printable
-from paceline.types.errors import InvalidRequest, NotFound
 
 
 @click.group("models")

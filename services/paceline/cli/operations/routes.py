@@ -5,17 +5,17 @@ from pathlib import Path
 
 import click
 
-from paceline.files import output_kinds
-from paceline.files.outputs import write_output
-from paceline.files.prompts import Prompt, PromptFormat, load_prompts
+from paceline.common.files import output_kinds
+from paceline.common.files.outputs import write_output
+from paceline.common.files.prompts import Prompt, PromptFormat, load_prompts
+from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.runtime.programs.prompt_options import prompt_format_options
+from paceline.common.terminal.errors import handle_cli_errors
+from paceline.common.terminal.table import printable, table
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.routes import training
 from paceline.router.routes.loading import load_routes, read_routes_config
 from paceline.router.routes.schema import RouteRule
-from paceline.runtime.programs.output_options import OutputPath, check_outputs
-from paceline.runtime.programs.prompt_options import prompt_format_options
-from paceline.terminal.errors import handle_cli_errors
-from paceline.terminal.table import printable, table
-from paceline.types.errors import InvalidRequest
 
 
 @click.group("routes")

@@ -4,9 +4,9 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any
 
+from paceline.common.types.facts import AheadOutcome
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import parse_samples
-from paceline.types.facts import AheadOutcome
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ import click
 from paceline_client import Client, RetryPolicy
 from paceline_client import PacelineError as ClientError
 
+from paceline.cache.prefixes.usage_report import format_capacities, format_prompt_tokens, total_capacities
 from paceline.cli.common.ingress_tls import IngressTls, tls_options
 from paceline.cli.common.neighbours import neighbour_lines, read_neighbours
 from paceline.cli.common.options import DEFAULT_GRPC_ADDRESS, POSITIVE, address_option
@@ -19,12 +20,11 @@ from paceline.cli.common.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterH
 from paceline.cli.operations.learning_status import learning_lines
 from paceline.cli.operations.speculation_stats import SpeculationStats
 from paceline.cli.operations.status_details import detail_lines
-from paceline.prefix_cache.usage_report import format_capacities, format_prompt_tokens, total_capacities
-from paceline.terminal.errors import Failure, handle_cli_errors, router_tls_problem
-from paceline.terminal.json_output import print_json
-from paceline.terminal.table import printable
-from paceline.types.capabilities import UP_TO_ROUNDING
-from paceline.types.workers import TierCapacity
+from paceline.common.terminal.errors import Failure, handle_cli_errors, router_tls_problem
+from paceline.common.terminal.json_output import print_json
+from paceline.common.terminal.table import printable
+from paceline.common.types.capabilities import UP_TO_ROUNDING
+from paceline.common.types.workers import TierCapacity
 
 STATUS_PATH = "/internal/status"
 METRICS_PATH = "/metrics"

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from paceline.terminal.table import printable
+from paceline.common.terminal.table import printable
 
 _INDENT = "  "
 

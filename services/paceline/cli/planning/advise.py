@@ -9,4 +9,4 @@ from paceline.cli.common.delegate import exec_module
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def command(arguments: tuple[str, ...]) -> None:
     """Find what speculation gains on your prompts."""
-    exec_module("paceline.advisor", arguments, extra="all")
+    exec_module("paceline.evaluation.advisor", arguments, extra="all")

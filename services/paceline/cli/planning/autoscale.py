@@ -5,12 +5,12 @@ import sys
 import click
 import yaml
 
-from paceline.config.loading import load
-from paceline.scaling.autoscaler.main import main
-from paceline.scaling.autoscaler.manifests import scaler_manifests
-from paceline.scaling.autoscaler.settings import AutoscalerConfig
-from paceline.terminal.errors import handle_cli_errors
-from paceline.types.errors import InvalidRequest
+from paceline.autoscaler.kubernetes.main import main
+from paceline.autoscaler.kubernetes.manifests import scaler_manifests
+from paceline.autoscaler.kubernetes.settings import AutoscalerConfig
+from paceline.common.config.loading import load
+from paceline.common.terminal.errors import handle_cli_errors
+from paceline.common.types.errors import InvalidRequest
 
 
 @click.command("autoscale")

@@ -4,15 +4,15 @@ from functools import partial
 
 import click
 
-from paceline.config.common import WEIGHTS
+from paceline.common.config.common import WEIGHTS
+from paceline.common.terminal.errors import handle_cli_errors
+from paceline.common.types.capabilities import NATIVE, VLLM
+from paceline.common.types.workers import AUTO
 from paceline.engine.loader import resolver
 from paceline.local.gpu.cards import CARDS
 from paceline.local.pods.sizing import size_for_cpus, size_for_gpus
 from paceline.local.pods.values import write_values
 from paceline.local.spec import NO_MODEL, ClusterSpec
-from paceline.terminal.errors import handle_cli_errors
-from paceline.types.capabilities import NATIVE, VLLM
-from paceline.types.workers import AUTO
 
 _DEFAULT_CPUS = 4
 

@@ -12,21 +12,21 @@ import click
 import yaml
 from paceline_client import AsyncClient
 
+from paceline.autoscaler.capacity_simulator.profiling import NUM_PROMPTS, measure
+from paceline.autoscaler.capacity_simulator.simulation import SimulationResult, simulate
+from paceline.autoscaler.capacity_simulator.sweep import Sweep, helm_values
+from paceline.autoscaler.planning.settings import Profile
 from paceline.cli.common.ingress_tls import IngressTls, tls_options
-from paceline.config.loading import field_help, load
-from paceline.files import output_kinds
-from paceline.files.outputs import signed_yaml, write_output
-from paceline.files.prompts import Prompt, PromptFormat, read_prompts
-from paceline.files.traces import Trace, TraceFormat, read_trace
-from paceline.runtime.programs.output_options import OutputPath, check_outputs
-from paceline.runtime.programs.prompt_options import prompt_format_options
-from paceline.scaling.capacity_simulator.profiling import NUM_PROMPTS, measure
-from paceline.scaling.capacity_simulator.simulation import SimulationResult, simulate
-from paceline.scaling.capacity_simulator.sweep import Sweep, helm_values
-from paceline.scaling.planning.settings import Profile
-from paceline.terminal.errors import Failure, handle_cli_errors, require
-from paceline.terminal.progress import percent_progress
-from paceline.terminal.table import table
+from paceline.common.config.loading import field_help, load
+from paceline.common.files import output_kinds
+from paceline.common.files.outputs import signed_yaml, write_output
+from paceline.common.files.prompts import Prompt, PromptFormat, read_prompts
+from paceline.common.files.traces import Trace, TraceFormat, read_trace
+from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.runtime.programs.prompt_options import prompt_format_options
+from paceline.common.terminal.errors import Failure, handle_cli_errors, require
+from paceline.common.terminal.progress import percent_progress
+from paceline.common.terminal.table import table
 
 COLUMNS = {
     "attainment_%": "met %",
@@ -121,7 +121,7 @@ def command(
     for time_s, decision in results[shown].decisions if explain else ():
         click.echo(f"{time_s:6.0f} s  {decision}", err=as_json)
     for path in (
-        importlib.import_module("paceline.scaling.capacity_simulator.plots").draw(results, shown, plots)
+        importlib.import_module("paceline.autoscaler.capacity_simulator.plots").draw(results, shown, plots)
         if plots
         else ()
     ):

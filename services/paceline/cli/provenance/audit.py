@@ -9,20 +9,20 @@ from pathlib import Path
 
 import click
 
-from paceline.audit.anchors import anchor_folder
-from paceline.audit.chain import list_log_files
-from paceline.audit.filters import parse_since
-from paceline.audit.reading import AuditedResponse, require_files
-from paceline.audit.records import hash_tokens
-from paceline.audit.verification import STATUSES, verify
 from paceline.cli.provenance import render
 from paceline.cli.provenance.export import export
-from paceline.files import output_kinds
-from paceline.files.outputs import write_output
-from paceline.runtime.programs.output_options import OutputPath, check_outputs
-from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
-from paceline.terminal.progress import count_progress
-from paceline.terminal.table import printable
+from paceline.common.files import output_kinds
+from paceline.common.files.outputs import write_output
+from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.terminal.errors import BadInput, Failure, handle_cli_errors
+from paceline.common.terminal.progress import count_progress
+from paceline.common.terminal.table import printable
+from paceline.router.audit.anchors import anchor_folder
+from paceline.router.audit.chain import list_log_files
+from paceline.router.audit.filters import parse_since
+from paceline.router.audit.reading import AuditedResponse, require_files
+from paceline.router.audit.records import hash_tokens
+from paceline.router.audit.verification import STATUSES, verify
 
 
 @click.command("audit")

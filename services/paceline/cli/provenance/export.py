@@ -6,13 +6,13 @@ from pathlib import Path
 
 import click
 
-from paceline.audit.evaluation_set import build_evaluation_set
-from paceline.audit.records import Record
 from paceline.cli.provenance import render
-from paceline.files.output_kinds import EVALUATION_SET
-from paceline.files.outputs import write_output
-from paceline.terminal.errors import Failure
-from paceline.terminal.table import printable
+from paceline.common.files.output_kinds import EVALUATION_SET
+from paceline.common.files.outputs import write_output
+from paceline.common.terminal.errors import Failure
+from paceline.common.terminal.table import printable
+from paceline.router.audit.evaluation_set import build_evaluation_set
+from paceline.router.audit.records import Record
 
 
 def export(

@@ -7,8 +7,8 @@ import click
 import yaml
 
 from paceline.cli.provenance import render
-from paceline.terminal.errors import handle_cli_errors
-from paceline.terminal.table import table
+from paceline.common.terminal.errors import handle_cli_errors
+from paceline.common.terminal.table import table
 
 
 @click.command("failures")

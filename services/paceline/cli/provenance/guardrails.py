@@ -4,17 +4,17 @@ from pathlib import Path
 
 import click
 
-from paceline.audit.filters import parse_since
-from paceline.audit.reading import AuditedResponse, read_events
-from paceline.audit.records import Record
 from paceline.cli.provenance import render
-from paceline.guardrails.guardrails import Guardrails
-from paceline.guardrails.readings import Reading
-from paceline.guardrails.rules import read_rules
+from paceline.common.terminal.errors import handle_cli_errors
+from paceline.common.terminal.table import table
+from paceline.common.types.requests import EVALUATION
+from paceline.router.audit.filters import parse_since
+from paceline.router.audit.reading import AuditedResponse, read_events
+from paceline.router.audit.records import Record
+from paceline.speculation.guardrails.guardrails import Guardrails
+from paceline.speculation.guardrails.readings import Reading
+from paceline.speculation.guardrails.rules import read_rules
 from paceline.speculation.steering import Scope
-from paceline.terminal.errors import handle_cli_errors
-from paceline.terminal.table import table
-from paceline.types.requests import EVALUATION
 
 _COLUMNS = ("name", "signal", "limit", "drafter", "tenant", "domain", "action")
 

@@ -14,11 +14,11 @@ from typing import Any
 
 import httpx
 
-from paceline.runtime.http.client import create_client
-from paceline.runtime.network_settings import BrokenSetting, settings_hint
+from paceline.common.runtime.http.client import create_client
+from paceline.common.runtime.network_settings import BrokenSetting, settings_hint
+from paceline.common.terminal.errors import Failure
+from paceline.common.types.response_ids import has_nonce, possible_request_ids
 from paceline.telemetry import names
-from paceline.terminal.errors import Failure
-from paceline.types.response_ids import has_nonce, possible_request_ids
 
 TIMEOUT_S = 30.0
 MAX_TRACES = 128

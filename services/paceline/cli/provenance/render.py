@@ -12,13 +12,20 @@ from typing import Any
 import click
 from paceline_client import TokenSource
 
-from paceline.audit.filters import parse_since, request_filter
-from paceline.audit.losses import Loss
-from paceline.audit.reading import AuditedResponse, AuditedToken, Search, find_responses, read_events, read_responses
-from paceline.terminal.controls import escape_controls
-from paceline.terminal.errors import Failure
-from paceline.terminal.paint import COLORS, legend
-from paceline.terminal.table import printable, table
+from paceline.common.terminal.controls import escape_controls
+from paceline.common.terminal.errors import Failure
+from paceline.common.terminal.paint import COLORS, legend
+from paceline.common.terminal.table import printable, table
+from paceline.router.audit.filters import parse_since, request_filter
+from paceline.router.audit.losses import Loss
+from paceline.router.audit.reading import (
+    AuditedResponse,
+    AuditedToken,
+    Search,
+    find_responses,
+    read_events,
+    read_responses,
+)
 
 COLUMNS = ("index", "id", "text", "model", "fingerprint", "source", "drafter", "position", "confidence", "round")
 _MAX_LOSSES = 20  # that are listed

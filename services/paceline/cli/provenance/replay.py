@@ -8,16 +8,16 @@ from typing import Any
 import click
 from paceline_client import Client, Generation, InvalidRequestError, NotFoundError, RetryPolicy, Speculation
 
-from paceline.audit.reading import AuditedResponse
-from paceline.audit.records import hash_tokens
 from paceline.cli.common.ingress_tls import IngressTls, tls_options
 from paceline.cli.common.options import address_option
 from paceline.cli.provenance import render
-from paceline.terminal.errors import FAILED, handle_cli_errors
-from paceline.terminal.table import printable
-from paceline.types.capabilities import UP_TO_ROUNDING
-from paceline.types.images import MARKER
-from paceline.types.requests import REPLAY_CONTENT, REPLAY_OF
+from paceline.common.terminal.errors import FAILED, handle_cli_errors
+from paceline.common.terminal.table import printable
+from paceline.common.types.capabilities import UP_TO_ROUNDING
+from paceline.common.types.images import MARKER
+from paceline.common.types.requests import REPLAY_CONTENT, REPLAY_OF
+from paceline.router.audit.reading import AuditedResponse
+from paceline.router.audit.records import hash_tokens
 
 
 @click.command("replay")

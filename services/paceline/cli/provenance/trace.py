@@ -7,18 +7,18 @@ from typing import Any
 
 import click
 
-from paceline.audit.filters import parse_since
 from paceline.cli.common.ingress_tls import IngressTls, tls_options
 from paceline.cli.common.neighbours import describe_traces, export_status, read_neighbours
 from paceline.cli.common.options import api_key_option
 from paceline.cli.common.router_http import DEFAULT_HTTP_URL, RouterHttp
 from paceline.cli.provenance import render
 from paceline.cli.provenance.jaeger import MALFORMED, Span, find_spans, id_tags
+from paceline.common.terminal.errors import Failure, handle_cli_errors
+from paceline.common.terminal.table import printable, table
+from paceline.common.types.errors import reason_of
+from paceline.router.audit.filters import parse_since
 from paceline.telemetry import names
 from paceline.telemetry.traced_tokens import TracedToken, read_tokens
-from paceline.terminal.errors import Failure, handle_cli_errors
-from paceline.terminal.table import printable, table
-from paceline.types.errors import reason_of
 
 _SUMMARY = {  # the attributes that are printed before the tokens, by their labels
     "request": names.REQUEST_ID,

@@ -10,17 +10,17 @@ from typing import Any
 
 import click
 
-from paceline.audit.anchors import anchor_folder
-from paceline.audit.filters import parse_since, request_filter
-from paceline.audit.losses import Loss, find_losses
-from paceline.audit.records import Record
-from paceline.audit.usage import COUNTS, ResponseUsage, UsageCaveats, read_usage
 from paceline.cli.provenance import render
-from paceline.config.loading import load
-from paceline.config.prices import PriceList
-from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
-from paceline.terminal.spreadsheet import csv_text
-from paceline.terminal.table import table
+from paceline.common.config.loading import load
+from paceline.common.config.prices import PriceList
+from paceline.common.terminal.errors import BadInput, Failure, handle_cli_errors
+from paceline.common.terminal.spreadsheet import csv_text
+from paceline.common.terminal.table import table
+from paceline.router.audit.anchors import anchor_folder
+from paceline.router.audit.filters import parse_since, request_filter
+from paceline.router.audit.losses import Loss, find_losses
+from paceline.router.audit.records import Record
+from paceline.router.audit.usage import COUNTS, ResponseUsage, UsageCaveats, read_usage
 
 DIMENSIONS: Mapping[str, Callable[[Record], str]] = {
     "tenant": lambda request: request["tenant"],

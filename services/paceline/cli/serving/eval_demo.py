@@ -11,11 +11,11 @@ from rich.text import Text
 
 from paceline.cli.common.streaming import INTERACTIVE_RETRY
 from paceline.cli.serving.welcome import DecodeTiming, timed_completion
-from paceline.terminal.controls import escape_controls
-from paceline.terminal.errors import Failure
-from paceline.terminal.paint import SourceColorizer, legend
-from paceline.terminal.table import printable
-from paceline.types.capabilities import UP_TO_ROUNDING
+from paceline.common.terminal.controls import escape_controls
+from paceline.common.terminal.errors import Failure
+from paceline.common.terminal.paint import SourceColorizer, legend
+from paceline.common.terminal.table import printable
+from paceline.common.types.capabilities import UP_TO_ROUNDING
 
 TOKENS = 64
 WARM_UP_TOKENS = 16

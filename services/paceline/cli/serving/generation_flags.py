@@ -5,10 +5,10 @@ import os
 from pathlib import Path
 from typing import Any
 
-from paceline.config.verifier import SamplingConfig
-from paceline.files.text import open_text
+from paceline.common.config.verifier import SamplingConfig
+from paceline.common.files.text import open_text
+from paceline.common.types.errors import InvalidRequest, quoted, reason_of
 from paceline.text.generation_config import GENERATION_FILE
-from paceline.types.errors import InvalidRequest, quoted, reason_of
 
 _SOURCE_OPTION = "--generation-config"
 _OVERRIDE_OPTION = "--override-generation-config"

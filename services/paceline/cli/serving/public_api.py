@@ -3,11 +3,11 @@
 import os
 from dataclasses import replace
 
+from paceline.common.runtime.machine.ports import is_loopback, require_free
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.types.errors import InvalidRequest
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.router.tenants.auth import load_keys
-from paceline.runtime.machine.ports import is_loopback, require_free
-from paceline.runtime.programs.command import Progress
-from paceline.types.errors import InvalidRequest
 
 KEY_VARIABLE = "VLLM_API_KEY"
 

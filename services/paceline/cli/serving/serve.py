@@ -18,23 +18,23 @@ from paceline.cli.serving.start_progress import StartProgress
 from paceline.cli.serving.stop_signals import stopping_on_signals
 from paceline.cli.serving.trace_export import reporting_export
 from paceline.cli.serving.welcome import active_drafters, measure_speedup, next_steps, wait_for_drafters
-from paceline.config.common import WEIGHTS
+from paceline.common.config.common import WEIGHTS
+from paceline.common.files import output_kinds
+from paceline.common.runtime.programs.command import exit_now
+from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.terminal.errors import INTERRUPTED, handle_cli_errors, require
+from paceline.common.types.capabilities import NATIVE, VLLM
+from paceline.common.types.errors import StartFailed, Unavailable
+from paceline.common.types.workers import AUTO
 from paceline.engine.loader.defaults.template_advice import missing_template_advice
 from paceline.engine.loader.defaults.template_files import load_template
 from paceline.engine.loader.tokenizer import has_chat_template
-from paceline.files import output_kinds
 from paceline.local.cache import OWN
 from paceline.local.child import NEVER, ChildState, Observer, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.run_folder import API_KEYS_FILE, RunFolder
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import configures_head
-from paceline.runtime.programs.command import exit_now
-from paceline.runtime.programs.output_options import OutputPath, check_outputs
-from paceline.terminal.errors import INTERRUPTED, handle_cli_errors, require
-from paceline.types.capabilities import NATIVE, VLLM
-from paceline.types.errors import StartFailed, Unavailable
-from paceline.types.workers import AUTO
 
 
 @click.command("up", cls=vllm_syntax.ServeCommand, options_metavar="[MODEL] [OPTIONS]")
@@ -271,8 +271,8 @@ def _cluster(spec: ClusterSpec, observe: Observer, progress: StartProgress, *, a
         if any(setting.startswith("autoscaler.") for setting in spec.settings):
             progress.note("warning: the autoscaler's settings have no effect without --autoscale")
         return LocalCluster(spec, observe=observe)
+    from paceline.autoscaler.kubernetes.summary import summarise  # noqa: PLC0415
     from paceline.local.autoscaling.cluster import AutoscaledCluster  # noqa: PLC0415  # slow to import
-    from paceline.scaling.autoscaler.summary import summarise  # noqa: PLC0415
 
     return AutoscaledCluster(
         spec, observe=observe, on_decision=lambda made: progress.event("autoscaler", summarise(made, time.time()))

@@ -9,10 +9,10 @@ from typing import IO, cast
 
 from rich.console import Console
 
+from paceline.common.runtime.programs.locales import encode_output, is_utf8
+from paceline.common.runtime.programs.process import NOTE
+from paceline.common.runtime.programs.reminders import Reminders
 from paceline.local.child import ChildState
-from paceline.runtime.programs.locales import encode_output, is_utf8
-from paceline.runtime.programs.process import NOTE
-from paceline.runtime.programs.reminders import Reminders
 
 
 class _LossyStderr:

@@ -8,9 +8,9 @@ import time
 from collections.abc import Iterator
 
 from paceline.cli.serving.start_progress import StartProgress
+from paceline.common.runtime.programs.process import handled_signals
+from paceline.common.terminal.errors import FAILED, INTERRUPTED
 from paceline.local.cluster import LocalCluster
-from paceline.runtime.programs.process import handled_signals
-from paceline.terminal.errors import FAILED, INTERRUPTED
 
 DUPLICATE_WINDOW_S = 2.0  # a wrapper such as `timeout` or `uv run` forwards a signal that this process also gets
 

@@ -5,7 +5,7 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from paceline.config.common import Telemetry
+from paceline.common.config.common import Telemetry
 from paceline.telemetry.export_status import ExportStatus, check_export
 
 CHECK_INTERVAL_S = 10.0

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import click
 
-from paceline.config.spelling import misspelt
+from paceline.common.config.spelling import misspelt
 from paceline.local.vllm_launch import parse_context_length
 
 DTYPE_SYNONYMS = {"auto": None, "half": "float16", "float": "float32"}

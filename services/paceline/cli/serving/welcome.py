@@ -13,10 +13,10 @@ from paceline_client import AsyncClient, Chunk, PacelineError, Speculation
 
 from paceline.cli.common.options import DEFAULT_GRPC_ADDRESS
 from paceline.cli.common.streaming import INTERACTIVE_RETRY
-from paceline.config.draft import DraftConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.types.messages import HEAD
+from paceline.common.types.workers import AUTO
 from paceline.drafters.selection import LOOKUPS, auto_model, default_drafter, drafter_names
-from paceline.types.messages import HEAD
-from paceline.types.workers import AUTO
 
 SAMPLE_TOKENS = 48
 CONNECT_TIMEOUT_S = 10.0

@@ -9,4 +9,4 @@ from paceline.cli.common.delegate import exec_module
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def command(arguments: tuple[str, ...]) -> None:
     """Fine-tune a draft model on a target's answers."""
-    exec_module("paceline.learner.offline", arguments, extra="all")
+    exec_module("paceline.training.learner.offline", arguments, extra="all")

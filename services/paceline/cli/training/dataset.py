@@ -13,20 +13,20 @@ import click
 from rich.console import Console
 from rich.progress import DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
+from paceline.cache.targets import TargetCache
+from paceline.cache.targets.layout import SampleShape
+from paceline.cache.targets.plan import DEEPSPEC_LAYERS, DEEPSPEC_SOURCE, DEEPSPEC_TOKENS, DatasetPlan
+from paceline.cache.targets.registry import DATASET_REGISTRY_KEY, Dataset, describe_folder, parse_registry
+from paceline.cache.targets.verify import IntegrityReport, verify
+from paceline.cache.targets.writer import SHARD_BYTES
 from paceline.cli.common.delegate import exec_module
 from paceline.cli.common.model_sizes import BUILTIN_MODEL_NAMES, model_size
 from paceline.cli.common.options import json_option
-from paceline.datasets import TargetCache
-from paceline.datasets.layout import SampleShape
-from paceline.datasets.plan import DEEPSPEC_LAYERS, DEEPSPEC_SOURCE, DEEPSPEC_TOKENS, DatasetPlan
-from paceline.datasets.registry import DATASET_REGISTRY_KEY, Dataset, describe_folder, parse_registry
-from paceline.datasets.verify import IntegrityReport, verify
-from paceline.datasets.writer import SHARD_BYTES
-from paceline.redis_client.shared_hash import RedisHash
-from paceline.terminal.errors import Failure, handle_cli_errors
-from paceline.terminal.json_output import print_json
-from paceline.terminal.sizes import format_bytes
-from paceline.types.errors import InvalidRequest
+from paceline.common.redis_client.shared_hash import RedisHash
+from paceline.common.terminal.errors import Failure, handle_cli_errors
+from paceline.common.terminal.json_output import print_json
+from paceline.common.terminal.sizes import format_bytes
+from paceline.common.types.errors import InvalidRequest
 
 _FOLDER = click.Path(path_type=Path)
 MAX_LISTED = 20  # longer lists are truncated

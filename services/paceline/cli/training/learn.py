@@ -9,13 +9,13 @@ import click
 
 from paceline.cli.common.delegate import exec_module
 from paceline.cli.operations.learning_status import learning_lines
-from paceline.files import output_kinds
-from paceline.learner_store.folder import LearningFolder
-from paceline.learner_store.identity import default_root
-from paceline.learner_store.state import LearningState
+from paceline.common.files import output_kinds
+from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.terminal.errors import BadInput, handle_cli_errors
+from paceline.drafters.versions.folder import LearningFolder
+from paceline.drafters.versions.identity import default_root
+from paceline.drafters.versions.state import LearningState
 from paceline.local.spec import SHIPPED
-from paceline.runtime.programs.output_options import OutputPath, check_outputs
-from paceline.terminal.errors import BadInput, handle_cli_errors
 
 _folder_option = click.option("--folder", help="The learner's folder. [default: that of `paceline serve --learn`]")
 
@@ -74,7 +74,7 @@ def command(
     }
     overrides = [f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in given.items() if value is not None]
     arguments = [f"--set={override}" for override in (*overrides, *settings)]
-    exec_module("paceline.learner", [*arguments, *(["--config", config] if config else [])])
+    exec_module("paceline.training.learner", [*arguments, *(["--config", config] if config else [])])
 
 
 @command.command("status")

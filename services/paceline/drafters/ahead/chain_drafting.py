@@ -10,6 +10,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
 
+from paceline.common.types.draft_tree import Paths
+from paceline.common.types.messages import EMPTY_PROPOSAL
+from paceline.common.types.params import MAX_DRAFT_TOKENS
 from paceline.drafters.ahead.delivery import is_due, take_due
 from paceline.drafters.ahead.lookup_paths import path_length
 from paceline.drafters.ahead.pass_sizer import PassSizer
@@ -19,9 +22,6 @@ from paceline.engine.interface import DraftStepper, PagedEngine
 from paceline.speculation.guesses import max_tokens_of
 from paceline.speculation.step_budget import StepBudget
 from paceline.speculation.tree_timing import TreeTimer
-from paceline.types.draft_tree import Paths
-from paceline.types.messages import EMPTY_PROPOSAL
-from paceline.types.params import MAX_DRAFT_TOKENS
 
 Clock = Callable[[], float]
 MIN_SURVIVAL = 0.03  # a chain rests while the text is less likely than this to reach its end

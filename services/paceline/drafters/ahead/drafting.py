@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paceline.common.types.messages import Proposer
 from paceline.drafters.ahead.delivery import is_due, take_due
 from paceline.drafters.ahead.followed_session import NO_TREE, FollowedSession, TreeHost
 from paceline.drafters.ahead.forest import CPU_CUTOFFS, DEVICE_CUTOFFS, Forest
@@ -23,7 +24,6 @@ from paceline.engine.chains import ChainBatch, Chains, ChainStepper, Ints
 from paceline.engine.interface import RUNNERS_UP, DraftStepper
 from paceline.speculation.step_budget import StepBudget
 from paceline.speculation.tree_timing import TreeTimer
-from paceline.types.messages import Proposer
 
 Clock = Callable[[], float]
 _DUE_S = attrgetter("due_s")

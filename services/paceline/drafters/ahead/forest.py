@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paceline.common.types.draft_tree import FRACTIONS, SEPARATOR, TOKEN_BYTES
 from paceline.drafters.ahead.branch_table import ONE, ZERO, BranchTable, buckets_of, cells_of
 from paceline.engine.chains import ChainBatch, Chains, Floats, Ints, ranges
 from paceline.engine.interface import DraftSequence, ForkingEngine
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.speculation.length import LEVEL_EDGES, NUM_LEVELS, DraftLength
-from paceline.types.draft_tree import FRACTIONS, SEPARATOR, TOKEN_BYTES
 
 MAX_DEPTH = 32
 MAX_SPARE_LAG = PAGE  # tokens; a fork of whole pages would catch up sooner

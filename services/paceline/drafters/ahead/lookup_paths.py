@@ -10,10 +10,10 @@ from heapq import nsmallest
 from itertools import takewhile
 from operator import attrgetter, eq
 
+from paceline.common.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS, TOKEN_BYTES, Paths
+from paceline.common.types.messages import Proposal, Proposer
 from paceline.drafters.interface import AheadRequest, DraftedRow, DraftRequest, DraftSession
 from paceline.speculation.pricing import FREE
-from paceline.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS, TOKEN_BYTES, Paths
-from paceline.types.messages import Proposal, Proposer
 
 MIN_TURNS = 2  # per message
 TURN_INTERVAL_S = 0.001  # a search takes up to a tenth of this, and a step has a turn for each

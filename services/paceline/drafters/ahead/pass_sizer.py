@@ -5,8 +5,8 @@ More branches cover more rejections, but slow the steps down and so shorten the 
 
 import math
 
+from paceline.common.types.moving_average import Ema
 from paceline.speculation.cost import MAX_SLOWDOWN
-from paceline.types.moving_average import Ema
 
 STEP_SLACK = 1.4  # branches may lengthen the shortest possible step by this factor
 MIN_STEPS_PER_INTERVAL = 6.0  # or further, while this many steps fit into one of the verifier's

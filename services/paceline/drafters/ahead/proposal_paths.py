@@ -4,12 +4,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from paceline.common.runtime.threads.failure_isolation import isolate_failures
+from paceline.common.types.draft_tree import MAX_PATH_TOKENS
+from paceline.common.types.messages import Proposal
 from paceline.drafters.ahead.lookup_paths import LookupPaths, path_length
 from paceline.drafters.interface import AheadRequest, AheadResult, DraftedTrees, Drafter, DraftRequest, DraftSession
-from paceline.runtime.threads.failure_isolation import isolate_failures
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
-from paceline.types.draft_tree import MAX_PATH_TOKENS
-from paceline.types.messages import Proposal
 
 _POSITION_PRIORS = (0.6, 0.6, 0.65, 0.7, 0.75, 0.8, 0.85, 0.9)  # of acceptance; the last covers later positions
 _POSITION_BUCKETS = bytes(min(position, len(_POSITION_PRIORS) - 1) for position in range(MAX_PATH_TOKENS))

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from paceline.engine import isolation
 from paceline.engine.chains import ChainBatch, Chains
 from paceline.engine.interface import DraftStepper, PagedEngine, Slice, StepPlan
-from paceline.sampling.alternatives import runners_up_of
-from paceline.sampling.sampler import NO_TOKEN
+from paceline.engine.sampling.alternatives import runners_up_of
+from paceline.engine.sampling.sampler import NO_TOKEN
 
 
 def fast_step(stepper: DraftStepper, batch: ChainBatch) -> Chains:

@@ -7,15 +7,15 @@ from pathlib import Path
 import click
 import torch
 
+from paceline.common.files import output_kinds
+from paceline.common.files.outputs import stamp
+from paceline.common.runtime.programs.arguments import Group
+from paceline.common.runtime.programs.command import report_error
+from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.types.errors import PacelineError
 from paceline.drafters.hidden import checkpoint, convert
 from paceline.engine.loader import resolver
 from paceline.engine.loader.checkpoint.model_files import CONFIG
-from paceline.files import output_kinds
-from paceline.files.outputs import stamp
-from paceline.runtime.programs.arguments import Group
-from paceline.runtime.programs.command import report_error
-from paceline.runtime.programs.output_options import OutputPath, check_outputs
-from paceline.types.errors import PacelineError
 
 _DTYPES = {"bfloat16": torch.bfloat16, "float32": torch.float32}
 _log = partial(click.echo, err=True)

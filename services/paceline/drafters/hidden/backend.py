@@ -10,7 +10,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from paceline.sampling.sampler import Row
+from paceline.engine.sampling.sampler import Row
 
 Span = tuple[str, int, int]  # a session, and the start and end of a range of its positions
 

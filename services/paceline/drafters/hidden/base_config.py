@@ -9,8 +9,8 @@ from dataclasses import asdict, dataclass
 from itertools import pairwise
 from typing import Any
 
-from paceline.types.errors import Described, InvalidRequest, Unsupported
-from paceline.types.format_version import check_format_version
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported
+from paceline.common.types.format_version import check_format_version
 
 FORMAT_VERSION = 1  # of the ``paceline`` block
 SPECULATORS_VERSION = "0.9.0"

@@ -14,6 +14,8 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
+from paceline.common.files.atomic import replacing
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported
 from paceline.drafters.hidden import legacy_demo
 from paceline.drafters.hidden.base_config import BaseDrafterConfig, paceline_block
 from paceline.drafters.hidden.config import HiddenConfig
@@ -27,8 +29,6 @@ from paceline.engine.loader.checkpoint.model_files import CONFIG, pickled_files
 from paceline.engine.loader.checkpoint.weights import Weights, as_invalid_request, load_pickled
 from paceline.engine.loader.identity import fingerprint, is_same_model
 from paceline.engine.loader.resolver import LocalModel
-from paceline.files.atomic import replacing
-from paceline.types.errors import Described, InvalidRequest, Unsupported
 
 WEIGHTS = "model.safetensors"
 PROJECTION = ("fc.weight", "hidden_norm.weight")  # the tensors of a block drafter that run on verifiers

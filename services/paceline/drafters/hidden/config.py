@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.drafters.hidden.base_config import (
     BaseDrafterConfig,
     get_field,
@@ -11,7 +12,6 @@ from paceline.drafters.hidden.base_config import (
     parse_rope,
     require_value,
 )
-from paceline.types.errors import InvalidRequest, Unsupported
 
 DSPARK = "dspark"
 DFLASH = "dflash"

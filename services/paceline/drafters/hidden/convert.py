@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported
 from paceline.drafters.hidden import checkpoint, convert_eagle
 from paceline.drafters.hidden.base_config import get_int_list
 from paceline.drafters.hidden.config import DFLASH, DSPARK, HiddenConfig
@@ -22,7 +23,6 @@ from paceline.drafters.hidden.target_weights import EMBEDDING_TENSOR, LM_HEAD_TE
 from paceline.engine.loader.checkpoint.weights import as_invalid_request
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import Described, InvalidRequest, Unsupported
 
 SPECULATORS = "speculators"
 DEEPSPEC = "deepspec"

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported, quoted, reason_of
 from paceline.drafters.hidden.eagle.config import (
     EAGLE3,
     LAYER_IDS_KEY,
@@ -20,7 +21,6 @@ from paceline.drafters.hidden.eagle.config import (
     require_model_type,
 )
 from paceline.drafters.hidden.target_weights import LM_HEAD_TENSOR, TargetWeights
-from paceline.types.errors import Described, InvalidRequest, Unsupported, quoted, reason_of
 
 _IGNORED_PREFIXES = ("verifier_", "layers.0.self_attn.rotary_emb.")  # the target's weights, and recomputed buffers
 

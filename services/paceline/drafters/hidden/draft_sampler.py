@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from paceline.common.types.messages import SparseDistribution
 from paceline.drafters.hidden.backend import BlockRequest, DraftSteps
 from paceline.drafters.hidden.step_sampler import StepSampler
 from paceline.drafters.interface import DraftSession
+from paceline.engine.sampling import batch_sampler
+from paceline.engine.sampling.logits_processors import LogitsProcessor
+from paceline.engine.sampling.sampler import NO_TOKEN, FastSampler, Row
 from paceline.engine.transfer import index_tensor
-from paceline.sampling import batch_sampler
-from paceline.sampling.logits_processors import LogitsProcessor
-from paceline.sampling.sampler import NO_TOKEN, FastSampler, Row
-from paceline.types.messages import SparseDistribution
 
 
 @dataclass(slots=True)

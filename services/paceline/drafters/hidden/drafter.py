@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from paceline.common.types.messages import Proposal
 from paceline.drafters.hidden.backend import BlockRequest, ContextFeatures, DrafterBackend, DrafterNetwork
 from paceline.drafters.hidden.draft_sampler import DraftInProgress, DraftSampler
 from paceline.drafters.hidden.fused_pass import MAX_BLOCKS
@@ -24,11 +25,10 @@ from paceline.drafters.hidden.native_backend import NativeBackend
 from paceline.drafters.hidden.step_sampler import StepSampler
 from paceline.drafters.interface import FEATURE_BYTES, DraftRequest, DraftSession, Features
 from paceline.drafters.logits_processing import DraftProcessors
-from paceline.sampling.logits_processors import LogitsProcessor
-from paceline.sampling.sampler import FastSampler
+from paceline.engine.sampling.logits_processors import LogitsProcessor
+from paceline.engine.sampling.sampler import FastSampler
 from paceline.speculation.length import DraftLength, LengthPolicy
 from paceline.speculation.step_budget import StepBudget
-from paceline.types.messages import Proposal
 
 _RESERVE_STEP_TOKENS = 64
 _DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16, "float32": torch.float32}

@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.backend import DrafterBackend
 from paceline.drafters.hidden.config import HiddenConfig
@@ -36,7 +37,6 @@ from paceline.engine.loader.checkpoint.model_files import GENERATION
 from paceline.engine.loader.checkpoint.weights import as_invalid_request
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.types.errors import InvalidRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,9 +6,9 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor
 
+from paceline.common.runtime.reloader import file_signature
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.engine.loader.checkpoint.model_files import weight_files
-from paceline.runtime.reloader import file_signature
 
 # Weak, so that a tensor is freed with the last drafter that uses it.
 _loaded: WeakValueDictionary[object, Tensor] = WeakValueDictionary()

@@ -6,11 +6,11 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from paceline.common.types.params import SamplingParams
 from paceline.engine.graphs import Capture, GraphedFunction, buckets
+from paceline.engine.sampling.device_sampler import DeviceSampler, sample_subset, sort_depth
+from paceline.engine.sampling.sampler import NO_TOKEN, Row
 from paceline.engine.transfer import index_tensor, upload
-from paceline.sampling.device_sampler import DeviceSampler, sample_subset, sort_depth
-from paceline.sampling.sampler import NO_TOKEN, Row
-from paceline.types.params import SamplingParams
 
 # Each needs other kernels: no noise, no sort, a partial sort and a full sort.
 _VARIANTS = {

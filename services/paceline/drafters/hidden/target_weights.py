@@ -4,9 +4,9 @@ from pathlib import Path
 
 from torch import Tensor
 
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json
 from paceline.engine.loader.checkpoint.weights import Weights
-from paceline.types.errors import Described, InvalidRequest
 
 EMBEDDING_TENSOR = "embed_tokens.weight"
 LM_HEAD_TENSOR = "lm_head.weight"

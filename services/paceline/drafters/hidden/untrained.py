@@ -7,13 +7,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from paceline.common.types.errors import Unsupported
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.config import DSPARK, HiddenConfig, default_layer_ids
 from paceline.drafters.hidden.shape import DrafterShape
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import Unsupported
 
 
 def config_for(target: LocalModel, shape: DrafterShape, layer_ids: Sequence[int], mask_token_id: int) -> HiddenConfig:

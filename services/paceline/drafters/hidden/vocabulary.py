@@ -7,7 +7,7 @@ is whether target token t is included.
 import torch
 from torch import Tensor
 
-from paceline.types.errors import InvalidRequest
+from paceline.common.types.errors import InvalidRequest
 
 
 class DraftVocabulary:

@@ -16,8 +16,8 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from paceline.cache.prefixes.continuations import Continuation
 from paceline.drafters.lookups.occurrences import BOUNDARY, MAX_MATCH_TOKENS, Suffix, until_boundary
-from paceline.prefix_cache.continuations import Continuation
 
 NGRAM_SIZES = (4, 2, 1)
 MAX_CANDIDATES = 4  # more gain nothing

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from paceline.common.types.draft_tree import TOKEN_BYTES
 from paceline.drafters.lookups.occurrences import BOUNDARY, MAX_MATCH_TOKENS, Suffix, until_boundary
-from paceline.types.draft_tree import TOKEN_BYTES
 
 WINDOW_TOKENS = 65_536  # older tokens are dropped, which bounds memory and time
 GROWTH_TOKENS = 2048

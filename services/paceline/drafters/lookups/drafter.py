@@ -12,15 +12,15 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
+from paceline.common.types.draft_tree import TOKEN_BYTES
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.messages import NGRAM, Proposal
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.drafters.lookups import ranking
 from paceline.drafters.lookups.context_index import WINDOW_TOKENS, ContextIndex
 from paceline.drafters.lookups.history import CompletionHistory, SessionHistory
 from paceline.drafters.lookups.occurrences import MAX_MATCH_TOKENS, Suffix
 from paceline.drafters.lookups.ranking import Vote
-from paceline.types.draft_tree import TOKEN_BYTES
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import NGRAM, Proposal
 
 CONTINUATION = "continuation"
 MIN_COPY_TOKENS = 4  # a match this long means that the output is copying a passage

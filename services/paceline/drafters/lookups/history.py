@@ -20,16 +20,16 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Protocol
 
-from paceline.drafters.interface import DraftSession
-from paceline.drafters.lookups.completion_index import CompletionIndex
-from paceline.prefix_cache.continuations import (
+from paceline.cache.prefixes.continuations import (
     TAIL_TOKENS,
     Continuation,
     ContinuationScope,
     make_context_digests,
     pack_noise_id,
 )
-from paceline.types.cache_salt import narrow_scope
+from paceline.common.types.cache_salt import narrow_scope
+from paceline.drafters.interface import DraftSession
+from paceline.drafters.lookups.completion_index import CompletionIndex
 
 TOKENS_PER_TENANT = 262_144
 MAX_TENANTS = 32

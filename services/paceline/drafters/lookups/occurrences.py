@@ -7,7 +7,7 @@ from array import array
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from paceline.types.draft_tree import SEPARATOR, TOKEN_BYTES
+from paceline.common.types.draft_tree import SEPARATOR, TOKEN_BYTES
 
 BOUNDARY = 0xFFFF_FFFF  # separates documents and fills free space; not a valid token id
 MAX_MATCH_TOKENS = 32  # longer matches are hardly stronger evidence. A buffer begins with as many boundaries.

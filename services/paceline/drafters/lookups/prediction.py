@@ -4,10 +4,10 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from paceline.common.types.messages import PREDICTION, Proposal
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.drafters.lookups.ranking import grade
 from paceline.speculation.prediction import Alignment
-from paceline.types.messages import PREDICTION, Proposal
 
 CATCH_UP_TOKENS = 128  # aligned per round; any before them are skipped
 MATCH_WEIGHT = 2  # a match in the expected output is as good evidence as one this many times as long in other text

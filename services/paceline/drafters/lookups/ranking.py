@@ -11,7 +11,7 @@ from bisect import bisect_left
 from dataclasses import dataclass
 from itertools import pairwise
 
-from paceline.types.draft_tree import TOKEN_BYTES
+from paceline.common.types.draft_tree import TOKEN_BYTES
 
 GRADE_PRIORS = (0.05, 0.1, 0.16, 0.24, 0.33, 0.43, 0.54, 0.64, 0.73, 0.81, 0.87, 0.915, 0.95, 0.975, 0.99, 0.997)
 _GRADE_EDGES = [(low + high) / 2 for low, high in pairwise(GRADE_PRIORS)]

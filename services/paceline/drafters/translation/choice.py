@@ -15,7 +15,7 @@ from paceline.drafters.interface import DraftSession
 from paceline.drafters.translation.output import Decision, TargetTokens
 from paceline.drafters.translation.translator import UNTRANSLATABLE, Translator
 from paceline.engine.interface import MAX_RUNNERS_UP, RUNNERS_UP
-from paceline.sampling.noise import target_exponentials
+from paceline.engine.sampling.noise import target_exponentials
 
 Logits = NDArray[np.float32]
 

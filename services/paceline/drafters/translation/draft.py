@@ -6,6 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from paceline.common.types.messages import Proposal
 from paceline.drafters.model_drafts import ModelDraft
 from paceline.drafters.translation.choice import Chooser, Logits, Option, as_options, healing_options, likeliest_options
 from paceline.drafters.translation.fragments import FragmentRates
@@ -13,7 +14,6 @@ from paceline.drafters.translation.output import Decision, TargetTokens
 from paceline.drafters.translation.spelling import MAX_PARTIAL_BYTES
 from paceline.drafters.translation.translator import UNTRANSLATABLE, Translator
 from paceline.engine.interface import MAX_RUNNERS_UP, Slice, SliceResult
-from paceline.types.messages import Proposal
 
 _LOWEST_LOGIT = -1e9  # finite, so that a change to it is a number
 _LIKELY_FRAGMENT = 0.15  # the probability from which a draft of full length may take another step

@@ -6,6 +6,7 @@ token is chosen on the host, so this drafter does not loop on a device, and draf
 
 from collections.abc import Collection
 
+from paceline.common.types.params import SamplingParams
 from paceline.drafters.ahead.chain_drafting import ChainDrafting
 from paceline.drafters.interface import DraftSession
 from paceline.drafters.logits_processing import DraftProcessors
@@ -19,7 +20,6 @@ from paceline.drafters.translation.translator import Translator
 from paceline.drafters.window import Window
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftSequence, PagedEngine
-from paceline.types.params import SamplingParams
 
 MAX_STEPS_PER_TOKEN = 3  # on average over a draft, as for three digits or the bytes of a Chinese character
 _SPARE_STEPS = 4  # to heal the context, and to see whether the last token is complete

@@ -7,11 +7,11 @@ between them. A prompt without those markers is plain text.
 import re
 from dataclasses import dataclass
 
+from paceline.common.types.errors import PacelineError
 from paceline.drafters.translation.spelling import Spelling
 from paceline.text.chat import ChatTemplate
 from paceline.text.messages import Message
 from paceline.text.reasoning import MARKERS
-from paceline.types.errors import PacelineError
 
 _PROBE = "probe7391"
 _REASONING = [(re.escape(entry.start), re.escape(entry.end + entry.next_message)) for entry in MARKERS.values()]

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from tokenizers import Tokenizer
 
-from paceline.runtime.threads.failure_isolation import panics_as_errors
+from paceline.common.runtime.threads.failure_isolation import panics_as_errors
 from paceline.text.chat import ChatTemplate
 from paceline.text.codec import load_tokenizer, token_table
 from paceline.text.generation_config import GENERATION_FILE

@@ -10,6 +10,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from torch import Tensor, nn
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.batch import Batch, ImageRows, Layout
 from paceline.engine.interface import DraftSequence, DraftStepper
 from paceline.engine.kv_cache.pages import BlockTable
@@ -19,8 +20,7 @@ from paceline.engine.layers.attention import AttentionBackend
 from paceline.engine.layers.linear import Linear, LinearOptions, Linears
 from paceline.engine.layers.matrix import Weight
 from paceline.engine.probe import ModelTrace
-from paceline.sampling.sampler import FastSampler
-from paceline.types.errors import InvalidRequest
+from paceline.engine.sampling.sampler import FastSampler
 
 AUTO = "auto"  # the default of engine.numerics
 MATMUL_ENV = "PACELINE_MATMUL"

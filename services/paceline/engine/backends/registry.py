@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 import torch
 
+from paceline.common.types.errors import Unsupported, quoted
 from paceline.engine.backends.interface import AUTO, FallbackReason, KernelBackend
-from paceline.types.errors import Unsupported, quoted
 
 
 def _cpu(dtype: torch.dtype, device: torch.device, numerics: str) -> KernelBackend | FallbackReason:

@@ -9,10 +9,10 @@ import torch
 from tokenizers import Tokenizer
 from torch import Tensor
 
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.engine.layers.attention import use_attention
 from paceline.engine.probe import ShapeProbe
 from paceline.text.codec import TOKENIZER_FILE
-from paceline.types.errors import Described, InvalidRequest
 
 _TEXT = (
     "A river carries sand from the mountains to the sea. Where the water slows down, the sand settles and forms a "

@@ -24,6 +24,7 @@ import xxhash
 from safetensors.torch import load, save
 from torch import Tensor
 
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.engine import probe
 from paceline.engine.layers import attention
 from paceline.engine.layers.linear import select_outputs
@@ -35,7 +36,6 @@ from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.storage import reference_files
 from paceline.engine.models.layer_sample import only_layers, replaced_forward, representatives, stand_ins
 from paceline.engine.models.taps import decoder_layers
-from paceline.types.errors import Described, InvalidRequest
 
 TOLERANCE_ENV = "PACELINE_LOGIT_TOLERANCE"
 

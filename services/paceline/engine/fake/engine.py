@@ -12,6 +12,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from paceline.common.runtime.machine.resources import local_resources
+from paceline.common.types.messages import SAMPLER_VERSION
 from paceline.engine import grammar
 from paceline.engine.fake.features import HIDDEN_SIZE, LAYERS, FakeStates
 from paceline.engine.fake.meter import EngineMeter
@@ -25,10 +27,8 @@ from paceline.engine.kv_cache.pages import BlockTable, KvRequest, context_exceed
 from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
+from paceline.engine.sampling.dense_sampler import sample_dense
 from paceline.engine.step_output import draw
-from paceline.runtime.machine.resources import local_resources
-from paceline.sampling.dense_sampler import sample_dense
-from paceline.types.messages import SAMPLER_VERSION
 
 __all__ = ["NAME", "FakeEngine", "FakeOptions", "fake_tokenizer_files", "parse_options"]
 

@@ -4,8 +4,8 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE
-from paceline.types.errors import InvalidRequest
 
 NAME = "fake"
 

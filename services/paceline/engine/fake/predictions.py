@@ -8,16 +8,16 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from paceline.common.types.messages import SparseDistribution
+from paceline.common.types.params import SamplingParams
 from paceline.engine.fake.shortlist import SHORTLIST, shortlist_scores
 from paceline.engine.fake.tokenizer import VOCAB_SIZE
 from paceline.engine.interface import Slice, StepResult
-from paceline.sampling.alternatives import likeliest_tokens
-from paceline.sampling.dense_sampler import MAX_VOCAB_SIZE
-from paceline.sampling.noise import dense_exponentials
-from paceline.sampling.sampler import Row, sample
-from paceline.sampling.truncation import truncates
-from paceline.types.messages import SparseDistribution
-from paceline.types.params import SamplingParams
+from paceline.engine.sampling.alternatives import likeliest_tokens
+from paceline.engine.sampling.dense_sampler import MAX_VOCAB_SIZE
+from paceline.engine.sampling.noise import dense_exponentials
+from paceline.engine.sampling.sampler import Row, sample
+from paceline.engine.sampling.truncation import truncates
 
 _Ranking = tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.float32]]  # ``Predictions`` without confidences
 

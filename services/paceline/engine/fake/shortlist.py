@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paceline.engine.fake.tokenizer import IM_END, TEXT_TOKENS, VOCAB_SIZE
-from paceline.sampling.noise import token_exponentials
+from paceline.engine.sampling.noise import token_exponentials
 
 SHORTLIST = np.array([*TEXT_TOKENS, IM_END])
 _SHORTLIST_MASK = np.where(np.isin(np.arange(VOCAB_SIZE), SHORTLIST), -np.inf, 0).astype(np.float32)

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from paceline.common.types.images import ImageSpan
 from paceline.engine.kv_cache.block_layout import Block, BlockLayout
-from paceline.types.images import ImageSpan
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from paceline.runtime.machine.cgroups import ROOT, memory_limits, read_counters
+from paceline.common.runtime.machine.cgroups import ROOT, memory_limits, read_counters
 
 
 def available_bytes(root: Path = ROOT) -> int:

@@ -18,13 +18,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from paceline.common.types.cache_salt import tenant_of
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.images import ImageSpan
 from paceline.engine.kv_cache.prefix import PrefixIndex, hash_page
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.states import StateCapacity, StateTable
 from paceline.engine.kv_cache.windows import WindowCapacity, WindowTable
-from paceline.types.cache_salt import tenant_of
-from paceline.types.errors import InvalidRequest
-from paceline.types.images import ImageSpan
 
 
 def context_exceeded(max_len: int, context_length: int) -> InvalidRequest:

@@ -8,13 +8,13 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from functools import cached_property
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.kv_cache.capacity import MIN_TOKENS, KvBudget, format_bytes, max_tokens, round_down_context
 from paceline.engine.kv_cache.checkpoint_schedule import INTERVAL_PAGES
 from paceline.engine.kv_cache.shapes import CacheShape
 from paceline.engine.kv_cache.sizes import PAGE, count_pages
 from paceline.engine.kv_cache.states import StateCapacity
 from paceline.engine.kv_cache.windows import WindowCapacity, WindowLimits
-from paceline.types.errors import InvalidRequest
 
 MAX_STATE_SESSIONS = 256
 MIN_CHECKPOINTS = 4  # as many as one step can write for a session

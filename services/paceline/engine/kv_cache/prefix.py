@@ -14,8 +14,8 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import takewhile
 
-from paceline.types.images import pack_for_hash
-from paceline.types.prefix_memo import PrefixMemo
+from paceline.common.types.images import pack_for_hash
+from paceline.common.types.prefix_memo import PrefixMemo
 
 SCHEMA = 1  # increment when the meaning of a hash changes
 _PAGE_HASHES: PrefixMemo[bytes] = PrefixMemo()

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from paceline.common.types.errors import UnsupportedModel
 from paceline.engine.layers.activations import SWISH_FACTOR, SWISH_LIMIT, Activation, activation_of
 from paceline.engine.layers.linear import Linears, merge_linears
-from paceline.types.errors import UnsupportedModel
 
 # By the names of their classes in transformers. Other families differ in biases, activations or tensor layout.
 _SOFTMAX_FAMILIES = ("Mixtral", "Qwen3Moe", "Qwen3Next", "Qwen3_5Moe")

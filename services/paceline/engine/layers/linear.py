@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from paceline.engine.layers.matrix import Matrix, StoredMatrix, Weight
 from paceline.engine.layers.quantisation import Scheme
-from paceline.sampling.sampler import Row
+from paceline.engine.sampling.sampler import Row
 
 ROW_TILE = 16  # the default on a CPU, where rows must be computed in tiles
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from paceline.types.errors import InvalidRequest
+from paceline.common.types.errors import InvalidRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.layers.block_formats import FORMATS, BlockFormat, BlockQuantised
-from paceline.types.errors import InvalidRequest
 
 PER_OUTPUT_INT8: Final = "int8"
 WeightFormat = BlockFormat | Literal["int8"]

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from paceline.common.types.errors import UnsupportedModel
 from paceline.engine.kv_cache.shapes import RecurrentShape
 from paceline.engine.layers.attention import current_attention
 from paceline.engine.layers.linear import select_outputs
-from paceline.types.errors import UnsupportedModel
 
 _L2_EPS = 1e-6
 MODEL_TYPES = frozenset({"lfm2", "qwen3_5_moe_text", "qwen3_5_text", "qwen3_next"})

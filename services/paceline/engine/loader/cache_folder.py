@@ -13,8 +13,8 @@ from pathlib import Path
 
 import filelock
 
-from paceline.files.paths import expand_path
-from paceline.types.errors import PacelineError, Unavailable
+from paceline.common.files.paths import expand_path
+from paceline.common.types.errors import PacelineError, Unavailable
 
 _LOCK_TIMEOUT_S = 1800.0
 _MIN_FREE_BYTES = 1 << 24  # a disk with less counts as full

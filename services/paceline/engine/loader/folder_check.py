@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
+from paceline.common.types.errors import InvalidRequest, reason_of
 from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, weight_files
 from paceline.engine.loader.checkpoint.weight_links import has_links
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.types.errors import InvalidRequest, reason_of
 
 
 def check_folder(folder: Path) -> None:

@@ -6,10 +6,10 @@ import os
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader import cache_folder, resolver
 from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, weight_files
 from paceline.engine.loader.checkpoint.weight_links import CHUNK_BYTES, has_links, read_links
-from paceline.types.errors import InvalidRequest
 
 _IGNORED_KEYS = {"transformers_version", "_name_or_path", "_model_name_or_path", "_commit_hash"}
 

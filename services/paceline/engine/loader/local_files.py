@@ -5,9 +5,9 @@ import os
 import re
 from pathlib import Path
 
+from paceline.common.types.errors import InvalidRequest, reason_of
 from paceline.engine.loader.checkpoint.model_files import CONFIG, is_checkpoint, refuse_peft_adapter
 from paceline.engine.loader.gguf import files as gguf_files
-from paceline.types.errors import InvalidRequest, reason_of
 
 _HUB_CACHE_FOLDER = re.compile(r"models--(.+)")
 _SNAPSHOTS = "snapshots"

@@ -11,6 +11,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.engine.loader import subprocesses
 from paceline.engine.loader.checkpoint.adapter import DOWN, UP, read_adapter
 from paceline.engine.loader.checkpoint.model_files import (
@@ -23,7 +24,6 @@ from paceline.engine.loader.checkpoint.model_files import (
 )
 from paceline.engine.loader.checkpoint.weights import Weights, as_invalid_request
 from paceline.engine.loader.identity import fingerprint
-from paceline.types.errors import Described, InvalidRequest
 
 
 def read_update(base: Path, adapter: Path) -> dict[str, Tensor]:

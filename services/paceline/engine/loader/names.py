@@ -9,13 +9,13 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+from paceline.common.files.paths import expand_path
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader import local_files, ollama
 from paceline.engine.loader.checkpoint.adapter import is_adapter
 from paceline.engine.loader.checkpoint.model_files import CONFIG
 from paceline.engine.loader.gguf import files as gguf_files
 from paceline.engine.loader.hub.ids import HubId
-from paceline.files.paths import expand_path
-from paceline.types.errors import InvalidRequest
 
 DEMO = "demo"
 DEMO_MODEL_ID = "SmolLM2-135M-Instruct"

@@ -11,8 +11,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest, Unsupported, quoted
 from paceline.engine.loader.checkpoint.model_files import read_json
-from paceline.types.errors import InvalidRequest, Unsupported, quoted
 
 BLOB_NAME = re.compile(r"sha256[-:]([0-9a-f]{64})")
 LIBRARY_NAME = re.compile(r"\w[\w.-]*:\w[\w.-]*", re.ASCII)

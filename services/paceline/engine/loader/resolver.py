@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from paceline.common.types.errors import InvalidRequest, Unavailable
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.loader import ollama
 from paceline.engine.loader.cache_folder import cache_entry, cache_root, cached_digest, ensure_built, state_key
@@ -45,7 +46,6 @@ from paceline.engine.loader.names import parse as parse
 from paceline.engine.loader.names import quantised_model_id as quantised_model_id
 from paceline.engine.loader.overrides import NO_OVERRIDES, Overrides
 from paceline.engine.loader.subprocesses import run_reader
-from paceline.types.errors import InvalidRequest, Unavailable
 
 Progress = Callable[[str], None]
 

@@ -5,8 +5,8 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from paceline.runtime.programs.interpreter import module_command
-from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
+from paceline.common.runtime.programs.interpreter import module_command
+from paceline.common.types.errors import InvalidRequest, PacelineError, Unavailable
 
 _EXIT_INVALID_MODEL = 3
 _TOOL_TIMEOUT_S = 1800.0
@@ -23,7 +23,7 @@ def run_reader(module: str, source: Path | str, arguments: list[str]) -> None:
     """
     failure = f"cannot read {source}"
     done = _run(
-        module_command("paceline.runtime.programs.short_lived", f"paceline.engine.{module}", *arguments), failure
+        module_command("paceline.common.runtime.programs.short_lived", f"paceline.engine.{module}", *arguments), failure
     )
     if done.returncode == _EXIT_INVALID_MODEL:
         raise _refusal(source, _last_lines(done, 1))

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from paceline.types.errors import InvalidRequest
+from paceline.common.types.errors import InvalidRequest
 
 _ORIGINAL = "original_max_position_embeddings"
 

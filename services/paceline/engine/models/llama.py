@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Self
 import torch
 from torch import Tensor, nn
 
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.engine.layers.attention import attention_function
 from paceline.engine.loader.checkpoint.hugging_face import check_truncation
 from paceline.engine.loader.checkpoint.model_files import CONFIG, read_eos_token_ids, read_json
@@ -21,7 +22,6 @@ from paceline.engine.loader.checkpoint.weights import (
     is_dropped_layer,
     require_exact_weights,
 )
-from paceline.types.errors import Described, InvalidRequest
 
 _SUPPORTED_VALUES = {  # the first value is the default
     "hidden_act": ("silu",),

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from paceline.common.types.errors import Unsupported
 from paceline.engine.interface import HiddenStates, HiddenStatesSpec, Slice, require_layers
-from paceline.types.errors import Unsupported
 
 
 class StateRecorder:

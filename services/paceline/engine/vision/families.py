@@ -14,9 +14,9 @@ import torch
 from PIL import Image
 from torch import Tensor, nn
 
+from paceline.common.types.images import Pixels
 from paceline.engine.vision import pausing
 from paceline.engine.vision.limits import processor_options, processor_settings
-from paceline.types.images import Pixels
 
 Inputs = Mapping[str, Any]  # a processor's NumPy arrays
 

@@ -8,6 +8,8 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
+from paceline.common.types.errors import InvalidRequest, reason_of
+from paceline.common.types.images import TEXT_ONLY, ImageTokens, Pixels
 from paceline.engine.hardware import processor
 from paceline.engine.interface import AddedImage
 from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, stored_tensor_names
@@ -17,8 +19,6 @@ from paceline.engine.vision import pausing
 from paceline.engine.vision.families import FAMILIES, Family, Inputs
 from paceline.engine.vision.limits import TURNED_OFF, processor_settings
 from paceline.text.codec import TextCodec
-from paceline.types.errors import InvalidRequest, reason_of
-from paceline.types.images import TEXT_ONLY, ImageTokens, Pixels
 
 _BFLOAT16_FLAGS = frozenset({"avx512_bf16", "amx_bf16"})  # without one, torch's float32 is several times as fast
 

@@ -5,8 +5,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+from paceline.common.types.images import ImageSupport, max_pixels_for
 from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json
-from paceline.types.images import ImageSupport, max_pixels_for
 
 TURNED_OFF = "verifier.images.max_tokens is 0"
 _PROCESSOR_FILE = "processor_config.json"

@@ -5,6 +5,9 @@ Memory, cores and GPUs are divided once, as if all those workers ran, since a ru
 
 from dataclasses import replace
 
+from paceline.common.runtime.machine.cores import usable_cores
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.selection import draft_weights
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader.footprint import Footprint, footprint
@@ -13,9 +16,6 @@ from paceline.local.memory import has_room_for_draft
 from paceline.local.planner import ClusterPlanner
 from paceline.local.preflight import locate_models
 from paceline.local.spec import MAX_PROCESSES, ClusterSpec, Configurations
-from paceline.runtime.machine.cores import usable_cores
-from paceline.runtime.programs.command import Progress
-from paceline.types.errors import InvalidRequest
 
 DEFAULT_CPU_VERIFIERS = 4  # each gets this share of the cores, so more would make a single one slow
 DEFAULT_GPU_VERIFIERS = 8

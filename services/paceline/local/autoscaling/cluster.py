@@ -9,7 +9,20 @@ from typing import Any, cast
 
 import grpc
 
-from paceline.config.common import ServiceConfig
+from paceline.autoscaler.kubernetes.endpoint import check_endpoint, serving
+from paceline.autoscaler.kubernetes.scraping import ROUTER, Scraper, Scrapes
+from paceline.autoscaler.kubernetes.service import Autoscaler
+from paceline.autoscaler.kubernetes.settings import AutoscalerConfig
+from paceline.autoscaler.planning.decision import Decision
+from paceline.autoscaler.planning.observation import PoolSize
+from paceline.autoscaler.planning.settings import Profile
+from paceline.common.config.common import ServiceConfig
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.runtime.programs.process import ReadyLine
+from paceline.common.runtime.rpc.trust import Trust, metrics_token
+from paceline.common.types import wire
+from paceline.common.types.errors import InvalidRequest, Unavailable
+from paceline.common.types.workers import Side, VerifierInfo
 from paceline.discovery.links import DESCRIBE_TIMEOUT_S, error_of
 from paceline.local.autoscaling.capacity import plan_largest, with_initial_sizes
 from paceline.local.autoscaling.pools import DRAIN_TIMEOUT_S, PERMANENT_WORKER, ProcessPools
@@ -18,20 +31,7 @@ from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import KINDS, ClusterSpec
-from paceline.runtime.programs.command import Progress
-from paceline.runtime.programs.process import ReadyLine
-from paceline.runtime.rpc.trust import Trust, metrics_token
-from paceline.scaling.autoscaler.endpoint import check_endpoint, serving
-from paceline.scaling.autoscaler.scraping import ROUTER, Scraper, Scrapes
-from paceline.scaling.autoscaler.service import Autoscaler
-from paceline.scaling.autoscaler.settings import AutoscalerConfig
-from paceline.scaling.planning.decision import Decision
-from paceline.scaling.planning.observation import PoolSize
-from paceline.scaling.planning.settings import Profile
 from paceline.telemetry.provider import setup
-from paceline.types import wire
-from paceline.types.errors import InvalidRequest, Unavailable
-from paceline.types.workers import Side, VerifierInfo
 from paceline.v1.common_pb2 import DescribeRequest
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 

@@ -8,12 +8,12 @@ import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
+from paceline.autoscaler.planning.decision import Decision
+from paceline.autoscaler.planning.settings import Goals
+from paceline.common.types.errors import StartFailed
+from paceline.common.types.workers import Side
 from paceline.local.child import Child, ChildState, ProcessSpec
 from paceline.local.supervisor import Supervisor
-from paceline.scaling.planning.decision import Decision
-from paceline.scaling.planning.settings import Goals
-from paceline.types.errors import StartFailed
-from paceline.types.workers import Side
 
 PERMANENT_WORKER = "verifier-0"  # routers know its address, so they can serve without the registry
 DRAIN_TIMEOUT_S = 600.0  # for sessions that no other worker has room for

@@ -2,11 +2,11 @@
 
 from typing import Any, cast
 
+from paceline.autoscaler.kubernetes.settings import AutoscalerConfig
+from paceline.autoscaler.planning.settings import Goals
+from paceline.common.types.workers import VerifierInfo
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.scaling.autoscaler.settings import AutoscalerConfig
-from paceline.scaling.planning.settings import Goals
 from paceline.speculation.cost import CostCurve
-from paceline.types.workers import VerifierInfo
 
 # A slow model's default targets are this multiple of its latencies when idle, which leaves room for batching.
 TARGET_OVER_IDLE = 3

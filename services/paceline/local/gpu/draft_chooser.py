@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from paceline.common.types.messages import HEAD
 from paceline.engine.loader import resolver
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local import catalogue
@@ -23,7 +24,6 @@ from paceline.local.gpu.plan import with_default_draft_tokens
 from paceline.local.gpu.speedup import HEAD_KINDS
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.vllm_launch import configures_head
-from paceline.types.messages import HEAD
 
 _ASSISTANT_METHOD = "mtp"
 

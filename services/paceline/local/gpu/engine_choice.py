@@ -2,6 +2,9 @@
 
 import os
 
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.types.capabilities import NATIVE, VLLM
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.gguf import files as gguf_files
@@ -9,9 +12,6 @@ from paceline.engine.loader.resolver import LocalModel
 from paceline.local import vllm_launch
 from paceline.local.gpu.inventory import Inventory, incompatibility
 from paceline.local.spec import SELF, ClusterSpec, Configurations
-from paceline.runtime.programs.command import Progress
-from paceline.types.capabilities import NATIVE, VLLM
-from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import release
 
 _INSTALL = "in the Paceline checkout, run pip install '.[all,vllm]'"

@@ -8,10 +8,10 @@ from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.engine.kv_cache.capacity import MAX_TOKENS, format_bytes
 from paceline.local.gpu.inventory import Gpu
 from paceline.local.gpu.model_size import ModelSize
-from paceline.types.errors import Described, InvalidRequest
 
 MIN_CONTEXT = 2048  # a shorter one must be asked for
 DRAFT_PROCESS_BYTES = 1536 << 20  # a CUDA context, graphs and activations

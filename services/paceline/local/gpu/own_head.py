@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import NamedTuple
 
+from paceline.common.types.params import MAX_DRAFT_TOKENS
 from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, stored_tensor_names
 from paceline.local.gpu.speedup import HEAD_KINDS
-from paceline.types.params import MAX_DRAFT_TOKENS
 
 # The model types whose head vLLM is known to load. It would refuse to start with any other.
 _MTP_TYPES = (

@@ -4,9 +4,9 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.local.gpu.inventory import DEVICE_ORDER, PCI_ORDER, VISIBLE_DEVICES, Gpu
 from paceline.local.vllm_launch import num_ranks, places_itself
-from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.environment import cuda_compatibility
 
 

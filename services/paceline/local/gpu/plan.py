@@ -5,8 +5,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from paceline.config.draft import DraftEngineConfig
-from paceline.config.verifier import LOOKUP_TOKENS, VerifierConfig
+from paceline.common.config.draft import DraftEngineConfig
+from paceline.common.config.verifier import LOOKUP_TOKENS, VerifierConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.kv_cache.capacity import MAX_TOKENS, format_bytes, round_down_context
 from paceline.engine.loader.footprint import bytes_per_value
 from paceline.local import vllm_launch
@@ -17,7 +18,6 @@ from paceline.local.gpu.model_size import ModelSize, model_size, vllm_step_token
 from paceline.local.gpu.placement import Placement, by_free_memory, place
 from paceline.local.memory import hidden_drafter_bytes
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.types.errors import InvalidRequest
 
 Checkpoints = Mapping[str, Checkpoint]  # by the name in the configuration; fake models have none
 

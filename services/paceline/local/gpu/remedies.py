@@ -4,6 +4,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from paceline.common.types.capabilities import NATIVE
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local import vllm_launch
@@ -13,8 +15,6 @@ from paceline.local.gpu.model_size import FOUR_BIT_BYTES, quantised_bytes
 from paceline.local.gpu.plan import Checkpoints, plan_gpus
 from paceline.local.memory import plan_memory
 from paceline.local.spec import NO_MODEL, ClusterSpec, Configurations
-from paceline.types.capabilities import NATIVE
-from paceline.types.errors import InvalidRequest
 
 _MAX_SUGGESTIONS = 3
 _SHARES = tuple(percent / 100 for percent in range(95, 0, -5))

@@ -8,22 +8,22 @@ from typing import Any
 import click
 import yaml
 
-from paceline.config.draft import DraftConfig
-from paceline.config.loading import load
-from paceline.config.verifier import VerifierConfig
-from paceline.files.output_kinds import POD_CONFIG
-from paceline.files.outputs import signed_yaml, write_output
-from paceline.files.strict_yaml import read_yaml
-from paceline.files.text import open_text
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.loading import load
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.files.output_kinds import POD_CONFIG
+from paceline.common.files.outputs import signed_yaml, write_output
+from paceline.common.files.strict_yaml import read_yaml
+from paceline.common.files.text import open_text
+from paceline.common.runtime.programs import command
+from paceline.common.runtime.programs.arguments import Command
+from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.runtime.programs.process import exit_on_sigterm_as_pid_1
+from paceline.common.types.capabilities import VLLM
+from paceline.common.types.errors import PacelineError
 from paceline.local.gpu.inventory import find_gpus
 from paceline.local.pods import cpu, gpu
 from paceline.local.pods.settings import PodPlan
-from paceline.runtime.programs import command
-from paceline.runtime.programs.arguments import Command
-from paceline.runtime.programs.output_options import OutputPath, check_outputs
-from paceline.runtime.programs.process import exit_on_sigterm_as_pid_1
-from paceline.types.capabilities import VLLM
-from paceline.types.errors import PacelineError
 
 
 @click.command("python -m paceline.local.pods", cls=Command)

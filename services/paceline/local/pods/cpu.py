@@ -4,7 +4,9 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.errors import Described, InvalidRequest
+from paceline.common.types.workers import AUTO
 from paceline.drafters.hidden.mtp import config as mtp
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
@@ -17,8 +19,6 @@ from paceline.local.pods.fetchers import PodFetcher, locate_target
 from paceline.local.pods.settings import PodPlan, as_settings
 from paceline.local.preflight import fetch_weights
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.types.errors import Described, InvalidRequest
-from paceline.types.workers import AUTO
 
 
 def verifier_settings(config: VerifierConfig, plan: PodPlan, limit_bytes: int, progress: Progress) -> dict[str, Any]:

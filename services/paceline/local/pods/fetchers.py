@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from paceline.common.types.errors import InvalidRequest, PacelineError, Unavailable, Unsupported
 from paceline.engine.loader import resolver
 from paceline.engine.loader.checkpoint.model_files import CONFIG, INDEX, read_json
 from paceline.engine.loader.checkpoint.model_types import may_have_prediction_head
@@ -10,7 +11,6 @@ from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.engine.loader.subprocesses import ToolFailed
 from paceline.local.draft_downloads import Fetcher, Unusable
 from paceline.local.gpu.own_head import HEAD_MODEL_TYPES
-from paceline.types.errors import InvalidRequest, PacelineError, Unavailable, Unsupported
 
 
 class PodFetcher(Fetcher):

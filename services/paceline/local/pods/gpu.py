@@ -4,7 +4,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.types.capabilities import VLLM
+from paceline.common.types.errors import InvalidRequest, Unavailable
 from paceline.drafters.hidden.mtp.config import MTP
 from paceline.engine.loader import resolver
 from paceline.engine.loader.resolver import LocalModel, Progress
@@ -19,8 +21,6 @@ from paceline.local.gpu.plan import GpuPlan, plan_for_start, plan_gpus
 from paceline.local.pods.fetchers import PodFetcher, locate_target
 from paceline.local.pods.settings import PodPlan, as_settings
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.types.capabilities import VLLM
-from paceline.types.errors import InvalidRequest, Unavailable
 
 _DRIVER_BYTES = 640 << 20  # an allowance for what the driver reserves on an idle GPU
 _PLANNED_SETTINGS = {"engine", "cache", "max_sessions", "max_queue", "share_prefixes"}

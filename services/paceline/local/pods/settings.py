@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 from pydantic import Field
 
-from paceline.config.base import StrictConfig
+from paceline.common.config.base import StrictConfig
 from paceline.engine.loader import resolver
 
 

@@ -5,6 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from paceline.common.types.capabilities import NATIVE, VLLM
+from paceline.common.types.workers import AUTO
 from paceline.drafters.hidden.mtp import config as mtp
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.kv_cache.sizes import PAGE
@@ -28,8 +30,6 @@ from paceline.local.pods.cpu import verifier_bytes
 from paceline.local.pods.fetchers import MetadataFetcher, locate_target
 from paceline.local.pods.gpu import locate_models, plan_replica, vllm_settings
 from paceline.local.spec import NO_MODEL, SELF, ClusterSpec, Configurations
-from paceline.types.capabilities import NATIVE, VLLM
-from paceline.types.workers import AUTO
 
 GIB = 1 << 30
 _GPU_SESSIONS = 20  # the chart's scaling target for a verifier

@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from paceline.config.verifier import PINNED_BYTES_PER_S
+from paceline.common.config.verifier import PINNED_BYTES_PER_S
 from paceline.engine.loader import resolver
 from paceline.local.pods.sizing import GIB, PodSize, Sizing
 

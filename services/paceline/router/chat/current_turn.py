@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import NamedTuple
 
-from paceline.types.requests import Content, MessageBody
+from paceline.common.types.requests import Content, MessageBody
 
 
 class CurrentTurn(NamedTuple):

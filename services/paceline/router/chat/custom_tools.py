@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from paceline.common.runtime.strict_json import parse_json
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.router.validation import parse_text
-from paceline.runtime.strict_json import parse_json
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import Grammar, GrammarKind
 
 _ARGUMENT = "input"
 _PARAMETERS = {

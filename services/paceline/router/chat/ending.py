@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import ChatEnding, MessageBody
 from paceline.router.chat.messages import PREFILL_FIELDS, Messages
 from paceline.router.request_warnings import Warnings
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import ChatEnding, MessageBody
 
 
 def parse_ending(

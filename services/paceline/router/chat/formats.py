@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Any
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 

@@ -11,13 +11,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from paceline.common.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.images import ImageUse, SourceImage
+from paceline.common.types.requests import Content
 from paceline.router.chat.current_turn import CurrentTurn
 from paceline.router.request_warnings import Warnings
 from paceline.router.validation import check_count, parse_text, require_shallow
 from paceline.text.media import DATA_KEYS, medium_of
-from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.images import ImageUse, SourceImage
-from paceline.types.requests import Content
 
 TEXT_PARTS = ("text", "input_text", "output_text")  # not a set, because the value looked up may be unhashable
 MAX_SOURCE_IMAGES = 4096  # including those that become notes

@@ -9,6 +9,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest, Unsupported, fields_of
+from paceline.common.types.requests import Content, MessageBody, Text, ToolCall, ToolResult
 from paceline.router.chat.custom_tools import arguments_of
 from paceline.router.chat.media import TEXT_PARTS, Media
 from paceline.router.chat.tools import parse_name
@@ -23,8 +25,6 @@ from paceline.router.validation import (
     require_shallow,
 )
 from paceline.text.media import MEDIA_FIELDS, medium_of
-from paceline.types.errors import InvalidRequest, Unsupported, fields_of
-from paceline.types.requests import Content, MessageBody, Text, ToolCall, ToolResult
 
 MAX_CALL_ID_CHARS = 128
 # These would change the output, so they are accepted only if they are empty.

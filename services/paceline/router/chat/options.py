@@ -4,10 +4,10 @@ import json
 from collections.abc import Mapping
 from typing import Any, get_args
 
+from paceline.common.types.chat import ReasoningEffort
+from paceline.common.types.errors import Described, InvalidRequest, quoted
 from paceline.router.validation import parse_text, require_shallow
 from paceline.text.chat import RESERVED_TEMPLATE_KWARGS
-from paceline.types.chat import ReasoningEffort
-from paceline.types.errors import Described, InvalidRequest, quoted
 
 MAX_TEMPLATE_KWARGS_CHARS = 2**14
 EFFORTS: tuple[ReasoningEffort, ...] = get_args(ReasoningEffort)

@@ -7,6 +7,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from paceline.common.types.chat import ToolOptions
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported
+from paceline.common.types.params import MAX_GRAMMAR_CHARS, Grammar, GrammarKind
 from paceline.router.validation import MAX_ITEMS
 from paceline.text.chat_format import ChatFormat
 from paceline.text.tools.argument_grammar import Inexpressible
@@ -15,9 +18,6 @@ from paceline.text.tools.grammar import MAX_CALLS, CallGrammar
 from paceline.text.tools.input_grammar import InputGrammar
 from paceline.text.tools.input_regex import BadGrammar
 from paceline.text.tools.schemas import ToolSchema
-from paceline.types.chat import ToolOptions
-from paceline.types.errors import Described, InvalidRequest, Unsupported
-from paceline.types.params import MAX_GRAMMAR_CHARS, Grammar, GrammarKind
 
 _MAX_SOURCE_CHARS = MAX_GRAMMAR_CHARS - 4096  # leaves room for the rules of reasoning
 

@@ -5,11 +5,11 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from paceline.common.types.chat import ToolOptions
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported, quoted
+from paceline.common.types.requests import Toolbox
 from paceline.router.validation import check_count, parse_text, require_shallow
 from paceline.text.tools.scanner import MAX_NAME_CHARS, NAME
-from paceline.types.chat import ToolOptions
-from paceline.types.errors import Described, InvalidRequest, Unsupported, quoted
-from paceline.types.requests import Toolbox
 
 MAX_TOOLS_CHARS = 2**20  # over all tool definitions, including their schemas
 _FUNCTION_FIELDS = {"name", "description", "parameters", "strict"}

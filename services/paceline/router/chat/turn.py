@@ -7,6 +7,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 
+from paceline.common.types.capabilities import GRAMMAR_PREFIX
+from paceline.common.types.chat import ChatOptions, Delta, ParsedText, ReasoningEffort, ReasoningFormat
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.messages import Finish
+from paceline.common.types.params import AnswerStops, GrammarKind, SamplingParams
+from paceline.common.types.requests import Chunk, Completed, MessageBody, Request, StreamEvent, Toolbox, ToolResult
 from paceline.router.chat.tool_plan import plan_tools
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.text.answer_stops import is_for_answer
@@ -19,12 +25,6 @@ from paceline.text.messages import message_text
 from paceline.text.prefill import Prefill, ReasoningPrefill
 from paceline.text.reasoning import Block, ReasoningMarkers, thinking_variables
 from paceline.text.reasoning_grammar import Budget, OutputGrammar
-from paceline.types.capabilities import GRAMMAR_PREFIX
-from paceline.types.chat import ChatOptions, Delta, ParsedText, ReasoningEffort, ReasoningFormat
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import Finish
-from paceline.types.params import AnswerStops, GrammarKind, SamplingParams
-from paceline.types.requests import Chunk, Completed, MessageBody, Request, StreamEvent, Toolbox, ToolResult
 
 EFFORT_BUDGETS: Mapping[ReasoningEffort | None, int] = {"minimal": 512, "low": 2048, "medium": 8192}
 """Reasoning tokens by effort, for templates that have no such setting. Higher efforts are unlimited."""

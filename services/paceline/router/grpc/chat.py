@@ -4,15 +4,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from paceline.common.runtime.strict_json import parse_json
+from paceline.common.types.chat import ChatOptions, Delta, ParsedCall, ParsedReasoning, ParsedText
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import Request
 from paceline.router.chat.media import MAX_SOURCE_IMAGES, Media
 from paceline.router.chat.messages import Messages, parse_messages
 from paceline.router.chat.options import dump_template_kwargs, parse_effort
 from paceline.router.chat.tools import MAX_TOOLS_CHARS, parse_tools
 from paceline.router.validation import MAX_ITEMS, check_count
-from paceline.runtime.strict_json import parse_json
-from paceline.types.chat import ChatOptions, Delta, ParsedCall, ParsedReasoning, ParsedText
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import Request
 from paceline.v1 import generation_pb2 as generation
 
 MAX_TOTAL_CALLS = 2**14  # in the history

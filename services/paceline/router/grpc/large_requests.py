@@ -4,8 +4,8 @@ from typing import Any, NamedTuple
 
 import grpc
 
+from paceline.common.runtime.rpc.server import MAX_MESSAGE_BYTES
 from paceline.router.chat.media import MAX_SOURCE_IMAGES
-from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
 from paceline.v1 import generation_pb2 as generation
 
 MAX_REQUEST_BYTES = 32 << 20

@@ -16,6 +16,13 @@ from paceline_client.transport import (
     ROUNDS_KEY,
 )
 
+from paceline.common.runtime.rpc.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
+from paceline.common.runtime.rpc.certificates import Certificates
+from paceline.common.runtime.rpc.server import MAX_MESSAGE_BYTES, WorkerServer
+from paceline.common.runtime.threads.offload import offload
+from paceline.common.types.errors import DeadlineExceeded, Described, InvalidRequest, NotFound
+from paceline.common.types.requests import EACH_ROUND, MAX_CHUNK_ROUNDS, Delivery, Request, Started
+from paceline.common.types.response_ids import MAX_ID_CHARS
 from paceline.router.backend import Backend, listed_models
 from paceline.router.grpc.chat import client_error
 from paceline.router.grpc.large_requests import MAX_REQUEST_BYTES, LargeRequestGuard, TooLarge
@@ -25,13 +32,6 @@ from paceline.router.headers import merge_headers, parse_baggage, parse_trace_co
 from paceline.router.keep_alive import keeping_alive
 from paceline.router.tenants.auth import Keys
 from paceline.router.tenants.meter import Meter
-from paceline.runtime.rpc.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
-from paceline.runtime.rpc.certificates import Certificates
-from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES, WorkerServer
-from paceline.runtime.threads.offload import offload
-from paceline.types.errors import DeadlineExceeded, Described, InvalidRequest, NotFound
-from paceline.types.requests import EACH_ROUND, MAX_CHUNK_ROUNDS, Delivery, Request, Started
-from paceline.types.response_ids import MAX_ID_CHARS
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 

@@ -3,10 +3,10 @@
 from collections import deque
 from collections.abc import Sequence
 
+from paceline.common.types.messages import Verdict
+from paceline.common.types.requests import SamplingRequest
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import Detokenizer
-from paceline.types.messages import Verdict
-from paceline.types.requests import SamplingRequest
 
 # A token's text depends on at most two earlier characters, of up to 4 tokens each. The rest allows for special tokens.
 _REPLAYED_TOKENS = 16

@@ -1,21 +1,16 @@
-"""Converts between the public protobuf messages and ``types.requests``. Raises InvalidRequest naming the field."""
+"""Converts between the public protobuf messages and ``common.types.requests``. Raises InvalidRequest naming the field."""
 
 from dataclasses import asdict
 
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from paceline.router.chat.media import Media
-from paceline.router.grpc.chat import add_delta, check_chat_counts, from_chat, with_chat_options
-from paceline.router.grpc.token_texts import TokenTexts
-from paceline.router.tenants.auth import Caller
-from paceline.router.validation import check_count, validate_id
-from paceline.types.cache_salt import digest_cache_salt
-from paceline.types.errors import Described, InvalidRequest
-from paceline.types.json_schema import unwrap_schema_text
-from paceline.types.messages import TokenSource as Source
-from paceline.types.messages import Trace
-from paceline.types.params import (
+from paceline.common.types.cache_salt import digest_cache_salt
+from paceline.common.types.errors import Described, InvalidRequest
+from paceline.common.types.json_schema import unwrap_schema_text
+from paceline.common.types.messages import TokenSource as Source
+from paceline.common.types.messages import Trace
+from paceline.common.types.params import (
     MAX_BAD_WORD_TOKENS,
     Grammar,
     GrammarKind,
@@ -23,7 +18,7 @@ from paceline.types.params import (
     SpeculationParams,
     VerificationMode,
 )
-from paceline.types.requests import (
+from paceline.common.types.requests import (
     Chunk,
     Committed,
     Completed,
@@ -35,7 +30,12 @@ from paceline.types.requests import (
     Started,
     StreamEvent,
 )
-from paceline.types.wire import SAMPLING_FIELDS, from_grammar, sorted_biases, to_finish, to_logprobs
+from paceline.common.types.wire import SAMPLING_FIELDS, from_grammar, sorted_biases, to_finish, to_logprobs
+from paceline.router.chat.media import Media
+from paceline.router.grpc.chat import add_delta, check_chat_counts, from_chat, with_chat_options
+from paceline.router.grpc.token_texts import TokenTexts
+from paceline.router.tenants.auth import Caller
+from paceline.router.validation import check_count, validate_id
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 
@@ -242,7 +242,7 @@ def _started(event: Started) -> generation.Started:
 
 
 def _fill_tokens(event: Committed, tokens: generation.Tokens) -> None:
-    """Fill the message in place, as ``types.wire`` does, because this runs every round."""
+    """Fill the message in place, as ``common.types.wire`` does, because this runs every round."""
     verdict = event.verdict
     tokens.index = event.index
     tokens.token_ids.extend(verdict.tokens)

@@ -15,7 +15,14 @@ from starlette.requests import Request as HttpRequest
 from starlette.responses import HTMLResponse
 from starlette.types import ASGIApp
 
-from paceline.config.router import RouterConfig, UnknownFields
+from paceline.common.config.router import RouterConfig, UnknownFields
+from paceline.common.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
+from paceline.common.runtime.http.errors import BUDGET_RESET_HEADER, Json
+from paceline.common.runtime.http.large_json import LargeJson, dump_pieces
+from paceline.common.runtime.rpc.trust import is_token
+from paceline.common.runtime.threads.offload import offload
+from paceline.common.types.errors import InvalidRequest, NotFound, PacelineError, Unauthenticated, Unsupported, quoted
+from paceline.common.types.requests import Model, Request
 from paceline.router.backend import Backend, listed_models
 from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage
 from paceline.router.http.body import BodyReader
@@ -36,14 +43,7 @@ from paceline.router.http.warning_reporter import CountWarning
 from paceline.router.tenants.auth import AllowedHosts, Caller, Keys
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import HEADERS as RATE_LIMIT_HEADERS
-from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
-from paceline.runtime.http.errors import BUDGET_RESET_HEADER, Json
-from paceline.runtime.http.large_json import LargeJson, dump_pieces
-from paceline.runtime.rpc.trust import is_token
-from paceline.runtime.threads.offload import offload
 from paceline.text.pool import TextPool
-from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unauthenticated, Unsupported, quoted
-from paceline.types.requests import Model, Request
 
 type TokenizerRoute[T] = Callable[[TokenizerEndpoints, T], Awaitable[dict[str, Any]]]
 type ReadBody[T] = Callable[[HttpRequest, Caller], AbstractAsyncContextManager[T]]

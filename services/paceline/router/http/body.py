@@ -8,14 +8,14 @@ from typing import Any
 
 from starlette.requests import Request as HttpRequest
 
-from paceline.runtime.http.errors import BodyTooLarge
-from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
-from paceline.runtime.strict_json import parse_json
-from paceline.runtime.threads.offload import offload
-from paceline.runtime.threads.shares import RETRY_AFTER_S, Shares
+from paceline.common.runtime.http.errors import BodyTooLarge
+from paceline.common.runtime.rpc.server import MAX_MESSAGE_BYTES
+from paceline.common.runtime.strict_json import parse_json
+from paceline.common.runtime.threads.offload import offload
+from paceline.common.runtime.threads.shares import RETRY_AFTER_S, Shares
+from paceline.common.types.errors import DeadlineExceeded, Described, InvalidRequest, Overloaded
 from paceline.text.media import restore_media, separate_media
 from paceline.text.pool import TextPool
-from paceline.types.errors import DeadlineExceeded, Described, InvalidRequest, Overloaded
 
 MAX_BODY_BYTES = MAX_MESSAGE_BYTES
 MAX_BODY_BYTES_WITH_MEDIA = 32 << 20  # clients send every image of a conversation again with each request

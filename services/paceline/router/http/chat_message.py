@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Set
 from typing import Any
 
+from paceline.common.types.chat import Delta, ParsedArguments, ParsedCall, ParsedReasoning, ParsedText
 from paceline.router.chat.custom_tools import input_of
-from paceline.types.chat import Delta, ParsedArguments, ParsedCall, ParsedReasoning, ParsedText
 
 REASONING_FIELDS = ("reasoning_content", "reasoning")  # clients read DeepSeek's name or vLLM's
 

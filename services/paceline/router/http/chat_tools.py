@@ -4,15 +4,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from paceline.common.types.chat import ToolOptions
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import Grammar
+from paceline.common.types.requests import Toolbox
 from paceline.router.chat.custom_tools import as_function
 from paceline.router.chat.tools import parse_tools
 from paceline.router.http.tool_list import ToolList
 from paceline.router.request_warnings import Warnings
 from paceline.router.validation import check_count
-from paceline.types.chat import ToolOptions
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import Grammar
-from paceline.types.requests import Toolbox
 
 TOOL_TYPES = ("function", "custom")  # not a set, because the value looked up may be unhashable
 _MAX_GRAMMAR_CHARS = 32_768  # of all custom tools; the router has to compile them

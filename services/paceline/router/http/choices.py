@@ -6,10 +6,10 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
 
+from paceline.common.types.requests import MAX_CHOICES, SEED_BITS, Request, Started, StreamEvent
 from paceline.router.backend import Backend
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.tenants.meter import Meter
-from paceline.types.requests import MAX_CHOICES, SEED_BITS, Request, Started, StreamEvent
 
 ChoiceEvent = tuple[int, StreamEvent]  # the index of a choice, and one of its events
 _MAX_RUNNING_CHOICES = MAX_CHOICES  # per HTTP request; further choices wait here instead of in the admission queue

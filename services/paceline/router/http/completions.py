@@ -5,18 +5,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from paceline.common.runtime.http.errors import error_body
+from paceline.common.types.chat import ParsedReasoning, ParsedText
+from paceline.common.types.messages import FinishReason, TokenLogprobs
+from paceline.common.types.requests import Chunk, Completed, Started, StreamEvent
+from paceline.common.types.response_ids import CHAT_PREFIX, COMPLETION_PREFIX
 from paceline.router.http.chat_message import ChatMessage
 from paceline.router.http.logprobs import NO_LOGPROBS, TokenCursor, chat_logprobs, completion_logprobs, prompt_logprobs
 from paceline.router.http.metrics import ContributingModels, record, speculative_decoding, total
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.text_event import TEXT, TextEvent
 from paceline.router.validation import check_logprob_count
-from paceline.runtime.http.errors import error_body
 from paceline.text.output_processor import TokenReader
-from paceline.types.chat import ParsedReasoning, ParsedText
-from paceline.types.messages import FinishReason, TokenLogprobs
-from paceline.types.requests import Chunk, Completed, Started, StreamEvent
-from paceline.types.response_ids import CHAT_PREFIX, COMPLETION_PREFIX
 
 _FINISH_REASONS = {FinishReason.STOP: "stop", FinishReason.LENGTH: "length"}
 _FINGERPRINT_CHARS = 16

@@ -6,7 +6,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from paceline.config.router import UnknownFields
+from paceline.common.config.router import UnknownFields
+from paceline.common.runtime.http.errors import error_response
+from paceline.common.types.response_ids import CHAT_PREFIX, COMPLETION_PREFIX, MESSAGE_PREFIX
 from paceline.router.headers import REQUEST_ID_HEADER
 from paceline.router.http.anthropic import request as anthropic
 from paceline.router.http.anthropic.builder import MessageBuilder, anthropic_error_response
@@ -15,8 +17,6 @@ from paceline.router.http.requests import ParsedRequest, parse_chat, parse_compl
 from paceline.router.http.stream import ErrorResponse, OutputBuilder
 from paceline.router.http.unknown_fields import FieldFilter
 from paceline.router.tenants.auth import Caller
-from paceline.runtime.http.errors import error_response
-from paceline.types.response_ids import CHAT_PREFIX, COMPLETION_PREFIX, MESSAGE_PREFIX
 
 MakeBuilder = Callable[[CompletionBuilder, ParsedRequest, Mapping[str, Any]], OutputBuilder]  # takes the body last
 

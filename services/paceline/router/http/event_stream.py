@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 
 from starlette.types import Send
 
-from paceline.runtime.http.chunk_writer import ChunkWriter
+from paceline.common.runtime.http.chunk_writer import ChunkWriter
 
 COMMENT = b": keep-alive\n\n"
 HEADERS = {

@@ -8,9 +8,9 @@ the request models. ``docs/api.md`` lists every field, and a test checks it agai
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from paceline.common.types.errors import Unsupported
 from paceline.router.request_warnings import Warnings
 from paceline.router.validation import MAX_ITEMS, check_count
-from paceline.types.errors import Unsupported
 
 NeutralValues = dict[str, Sequence[object]]  # by field name
 

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.http.fields import NeutralValues, is_one_of
 from paceline.router.validation import UNKNOWN_FIELD_HINT, UNKNOWN_PARAMETER, check_count
-from paceline.types.errors import InvalidRequest
 
 INERT = frozenset({
     # They say how to load, cache, route or report.

@@ -11,7 +11,10 @@ from starlette.requests import ClientDisconnect
 from starlette.requests import Request as HttpRequest
 from starlette.types import ASGIApp
 
-from paceline.config.router import UnknownFields
+from paceline.common.config.router import UnknownFields
+from paceline.common.types.errors import InvalidRequest, PacelineError, Unavailable
+from paceline.common.types.requests import Delivery, Request
+from paceline.common.types.response_ids import new_nonce, safe_request_id
 from paceline.router.backend import Backend
 from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage, parse_trace_context
 from paceline.router.http.body import BodyReader
@@ -29,9 +32,6 @@ from paceline.router.validation import (
     check_logprob_count,
     max_tokens_with_logprobs,
 )
-from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
-from paceline.types.requests import Delivery, Request
-from paceline.types.response_ids import new_nonce, safe_request_id
 
 
 class GenerationRoutes:

@@ -7,11 +7,11 @@ verifier compiles the schema, regex or grammar, and reports if it is malformed.
 import json
 from collections.abc import Mapping, Sequence
 
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported, fields_of
+from paceline.common.types.json_schema import unwrap_schema, unwrap_schema_text
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.router.validation import parse_text
 from paceline.text.lark import literal
-from paceline.types.errors import Described, InvalidRequest, Unsupported, fields_of
-from paceline.types.json_schema import unwrap_schema, unwrap_schema_text
-from paceline.types.params import Grammar, GrammarKind
 
 MAX_CHOICE_STRINGS = 1024
 _ANY_OBJECT = {"type": "object"}

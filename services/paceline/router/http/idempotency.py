@@ -16,12 +16,12 @@ from typing import Any
 
 from starlette.responses import Response
 
+from paceline.common.runtime.threads.offload import offload
+from paceline.common.types.errors import Conflict, Described, InvalidRequest, Overloaded, Unavailable
 from paceline.router.http.storage.packing import Packed, unpack
 from paceline.router.http.storage.service import Retried, Storage
 from paceline.router.http.storage.store import ALL_LINKS, entry_name
 from paceline.router.tenants.auth import Caller
-from paceline.runtime.threads.offload import offload
-from paceline.types.errors import Conflict, Described, InvalidRequest, Overloaded, Unavailable
 
 REPLAYED_HEADER = "idempotent-replayed"
 MAX_KEY_CHARS = 255

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from paceline.common.types.messages import TokenLogprobs
 from paceline.text.output_processor import TokenReader
-from paceline.types.messages import TokenLogprobs
 
 _MAX_DROPPED_CHARS = 8  # between two tokens, such as the whitespace that a marker absorbs
 MIN_LOGPROB = -9999.0  # OpenAI's substitute for minus infinity, which JSON cannot represent

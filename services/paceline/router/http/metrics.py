@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from paceline.types.messages import RoundStats, TokenSource, Trace
-from paceline.types.requests import Committed, Completed, Started
+from paceline.common.types.messages import RoundStats, TokenSource, Trace
+from paceline.common.types.requests import Committed, Completed, Started
 
 _SAMPLING_OPTIONS = (
     "temperature",

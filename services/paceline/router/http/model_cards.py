@@ -3,9 +3,9 @@
 from datetime import UTC, datetime
 from typing import Any
 
+from paceline.common.types.errors import NotFound
+from paceline.common.types.requests import Model
 from paceline.router.backend import Backend
-from paceline.types.errors import NotFound
-from paceline.types.requests import Model
 
 
 def model_card(backend: Backend, model: Model, created: int) -> dict[str, Any]:

@@ -5,9 +5,9 @@ from typing import Any, Literal
 
 from pydantic import Field
 
+from paceline.common.types.chat import ChatOptions, ReasoningEffort, ReasoningFormat
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.http.validation import StrictBody, validate
-from paceline.types.chat import ChatOptions, ReasoningEffort, ReasoningFormat
-from paceline.types.errors import InvalidRequest
 
 _FORMATS: Mapping[str | None, ReasoningFormat | None] = {
     None: None,

@@ -12,6 +12,27 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, Field, FiniteFloat
 from pydantic_core import PydanticCustomError
 
+from paceline.common.types.cache_salt import digest_cache_salt, narrow_scope
+from paceline.common.types.chat import ChatOptions
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.images import SourceImage
+from paceline.common.types.params import (
+    MAX_BAD_WORDS,
+    MAX_STOP_STRING_CHARS,
+    SpeculationMode,
+    SpeculationParams,
+    VerificationMode,
+)
+from paceline.common.types.requests import (
+    BAD_WORD_FORMS,
+    DEFAULT_PROMPT_OPTIONS,
+    MAX_CHOICES,
+    PromptOptions,
+    Request,
+    SamplingRequest,
+    Toolbox,
+)
+from paceline.common.types.response_ids import safe_request_id
 from paceline.router.chat.ending import parse_ending
 from paceline.router.chat.media import Media
 from paceline.router.chat.messages import Messages, drop_unknown_message_fields, parse_content, parse_messages
@@ -26,27 +47,6 @@ from paceline.router.http.validation import StrictBody, parse_token_ids, validat
 from paceline.router.request_warnings import Warnings
 from paceline.router.validation import parse_text
 from paceline.text.reasoning import THINKING_SWITCHES
-from paceline.types.cache_salt import digest_cache_salt, narrow_scope
-from paceline.types.chat import ChatOptions
-from paceline.types.errors import InvalidRequest
-from paceline.types.images import SourceImage
-from paceline.types.params import (
-    MAX_BAD_WORDS,
-    MAX_STOP_STRING_CHARS,
-    SpeculationMode,
-    SpeculationParams,
-    VerificationMode,
-)
-from paceline.types.requests import (
-    BAD_WORD_FORMS,
-    DEFAULT_PROMPT_OPTIONS,
-    MAX_CHOICES,
-    PromptOptions,
-    Request,
-    SamplingRequest,
-    Toolbox,
-)
-from paceline.types.response_ids import safe_request_id
 
 COMPLETION_MAX_TOKENS = 16  # OpenAI's default for text completions; chat completions default to the server's limit
 _NO_LIMIT = (-1, -2)  # as max_tokens, in llama.cpp and Ollama

@@ -11,6 +11,11 @@ from typing import Any, Protocol
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from paceline.common.runtime.http.chunk_writer import ChunkWriter
+from paceline.common.runtime.http.errors import dump
+from paceline.common.runtime.http.large_json import PIECE_BYTES, LargeJson, dump_pieces
+from paceline.common.runtime.threads.offload import offload
+from paceline.common.types.requests import Chunk, Request, RouteChoice, Started, StreamEvent
 from paceline.router.backend import Backend
 from paceline.router.http.choices import ChoiceEvent, generate_choices
 from paceline.router.http.event_stream import HEADERS as STREAM_HEADERS
@@ -19,11 +24,6 @@ from paceline.router.http.idempotency import Attempt
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.keep_alive import Write, keeping_alive
 from paceline.router.tenants.meter import Meter
-from paceline.runtime.http.chunk_writer import ChunkWriter
-from paceline.runtime.http.errors import dump
-from paceline.runtime.http.large_json import PIECE_BYTES, LargeJson, dump_pieces
-from paceline.runtime.threads.offload import offload
-from paceline.types.requests import Chunk, Request, RouteChoice, Started, StreamEvent
 
 log = logging.getLogger(__name__)
 

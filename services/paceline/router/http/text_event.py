@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from json.encoder import encode_basestring
 from typing import Any
 
-from paceline.runtime.http.errors import dump
+from paceline.common.runtime.http.errors import dump
 
 # Placeholders for a template's values. They are random, because an event also has the client's request id.
 TEXT = secrets.token_hex(16)

@@ -5,6 +5,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
+from paceline.common.runtime.threads.offload import offload
+from paceline.common.types.errors import Described, InvalidRequest, NotFound, Unsupported, quoted
+from paceline.common.types.requests import PromptOptions, Request
 from paceline.router.backend import Backend
 from paceline.router.chat.turn import ChatTurn
 from paceline.router.http.requests import ParsedRequest, parse_chat
@@ -12,12 +15,9 @@ from paceline.router.http.validation import StrictBody, parse_token_ids, validat
 from paceline.router.resolve import texts_to_encode, unknown_model
 from paceline.router.tenants.auth import Caller
 from paceline.router.validation import parse_text
-from paceline.runtime.threads.offload import offload
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
-from paceline.types.errors import Described, InvalidRequest, NotFound, Unsupported, quoted
-from paceline.types.requests import PromptOptions, Request
 
 _NO_TOKEN_LIMIT = 2**31  # clients may count more tokens than the context holds
 _CHAT_FIELDS = (

@@ -7,10 +7,10 @@ request cannot be answered without one.
 from collections.abc import Callable, Mapping, Set
 from typing import Any, NoReturn
 
+from paceline.common.types.errors import InvalidRequest, Unsupported, quoted
 from paceline.router.http.unknown_fields import near_miss_of
 from paceline.router.request_warnings import Warnings
 from paceline.router.validation import MAX_ITEMS, check_count
-from paceline.types.errors import InvalidRequest, Unsupported, quoted
 
 _MAX_OMITTED_TYPES = 64  # each is compared with the supported ones
 

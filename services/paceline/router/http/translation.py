@@ -4,12 +4,12 @@ from collections.abc import Mapping, Set
 from dataclasses import replace
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.chat.media import Media
 from paceline.router.http.requests import CHAT_FIELDS, ParsedRequest, parse_chat
 from paceline.router.http.tool_list import ToolList
 from paceline.router.request_warnings import Warnings
 from paceline.text.media import MEDIA_FIELDS
-from paceline.types.errors import InvalidRequest
 
 _INERT_FIELDS = {
     "client_metadata", "prompt_cache_key", "prompt_cache_options", "prompt_cache_retention", "safety_identifier",

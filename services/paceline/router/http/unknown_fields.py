@@ -10,10 +10,10 @@ from typing import Any, get_args
 
 from pydantic import BaseModel
 
-from paceline.config.router import UnknownFields
+from paceline.common.config.router import UnknownFields
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.router.request_warnings import Warnings
 from paceline.router.validation import UNKNOWN_FIELD_HINT, UNKNOWN_PARAMETER, check_count
-from paceline.types.errors import Described, InvalidRequest
 
 MAX_COMPARED_NAMES = 32  # per request, since each is compared with every known name
 _MAX_COMPARED_CHARS = 64

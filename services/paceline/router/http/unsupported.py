@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, Endpoint
-from paceline.types.errors import InvalidRequest
 
 
 class UnsupportedRoutes(NamedTuple):

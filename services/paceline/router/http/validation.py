@@ -5,9 +5,9 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from paceline.config.expectations import describe_expected
+from paceline.common.config.expectations import describe_expected
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.validation import UNKNOWN_PARAMETER, missing
-from paceline.types.errors import InvalidRequest
 
 _JSON_TYPES = {"string_type": "a string", "dict_type": "an object", "model_type": "an object"}
 

@@ -5,13 +5,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.types.errors import QUOTED_ITEMS, NotFound, quoted
+from paceline.common.types.requests import Started
 from paceline.router.backend import Backend
 from paceline.router.chat.turn import ineffective_options
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.request_warnings import WarningCode
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.types.errors import QUOTED_ITEMS, NotFound, quoted
-from paceline.types.requests import Started
 
 log = logging.getLogger(__name__)
 

@@ -3,14 +3,14 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.images import ImageSpan, ImageUse, OmittedImage, PromptImage, SourceImage
+from paceline.common.types.requests import Request, Resume
+from paceline.common.types.workers import VerifierInfo
 from paceline.router.images.selection import CONTEXT_SHARE, TOO_MANY, by_need, least_needed
 from paceline.router.images.uploads import ImageUploads, PreparedImage
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NOT_IN_PROMPT, RequestTexts, replace_markers, require_prompt_fits
-from paceline.types.errors import InvalidRequest
-from paceline.types.images import ImageSpan, ImageUse, OmittedImage, PromptImage, SourceImage
-from paceline.types.requests import Request, Resume
-from paceline.types.workers import VerifierInfo
 
 _UNREADABLE = "it could not be read"
 

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from operator import attrgetter
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.images import ImageUse, SourceImage
+from paceline.common.types.workers import VerifierInfo
 from paceline.router.chat.media import media_refusal
-from paceline.types.errors import InvalidRequest
-from paceline.types.images import ImageUse, SourceImage
-from paceline.types.workers import VerifierInfo
 
 CONTEXT_SHARE = 0.75  # that images may fill of what the text leaves, unless they are required
 TOO_MANY = "the conversation has too many images"

@@ -12,15 +12,15 @@ from typing import Any, NamedTuple, Protocol
 
 from cachetools import LRUCache
 
+from paceline.common.runtime.threads.shares import FairSemaphore
+from paceline.common.types.cache_salt import tenant_of
+from paceline.common.types.capabilities import IMAGES
+from paceline.common.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable
+from paceline.common.types.images import ImageTokens, Pixels, PromptImage, SourceImage
+from paceline.common.types.workers import VerifierInfo
 from paceline.router.rounds.workers.table import KnownVerifier, Workers
-from paceline.runtime.threads.shares import FairSemaphore
 from paceline.text.images.limits import check_file
 from paceline.text.pool import PROCESSES_PER_TENANT, TextPool
-from paceline.types.cache_salt import tenant_of
-from paceline.types.capabilities import IMAGES
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable
-from paceline.types.images import ImageTokens, Pixels, PromptImage, SourceImage
-from paceline.types.workers import VerifierInfo
 
 MAX_PREPARED = 1024  # each takes about 50 KB
 MAX_DECODED = 12  # images whose pixels are in memory at once, for all verifiers

@@ -4,12 +4,12 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from paceline.types.draft_tree import Commits, Trees
-from paceline.types.errors import PacelineError
-from paceline.types.facts import RoundFact
-from paceline.types.messages import DraftTask, SessionOpen, VerifyTask
-from paceline.types.requests import Event
-from paceline.types.workers import Release, Side
+from paceline.common.types.draft_tree import Commits, Trees
+from paceline.common.types.errors import PacelineError
+from paceline.common.types.facts import RoundFact
+from paceline.common.types.messages import DraftTask, SessionOpen, VerifyTask
+from paceline.common.types.requests import Event
+from paceline.common.types.workers import Release, Side
 
 RoundObserver = Callable[[Sequence[RoundFact]], None]  # takes the rounds of one step
 

@@ -3,9 +3,9 @@
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from paceline.common.types.facts import AheadOutcome, RoundFact
+from paceline.common.types.workers import CacheTier, CacheUsage, LinkCounters, Side, UnusedDrafter
 from paceline.speculation.steering import CanaryStatus, FiredRule
-from paceline.types.facts import AheadOutcome, RoundFact
-from paceline.types.workers import CacheTier, CacheUsage, LinkCounters, Side, UnusedDrafter
 
 
 @dataclass(slots=True)

@@ -7,11 +7,11 @@ Credit can be recalled at any time, so the router never infers from it what a ve
 the next round has begun.
 """
 
+from paceline.common.types.messages import EMPTY_PROPOSAL, Proposal, VerifyTask
 from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.controller import Mode
-from paceline.types.messages import EMPTY_PROPOSAL, Proposal, VerifyTask
 
 
 class CreditGrants:

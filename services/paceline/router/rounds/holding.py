@@ -8,18 +8,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from paceline.placement.fair_queue import FairQueue
-from paceline.placement.load import VerifierLoad
-from paceline.placement.ticket import Ticket
+from paceline.common.types.errors import PacelineError
+from paceline.common.types.facts import RoundFact
+from paceline.common.types.messages import NGRAM
+from paceline.router.placement.fair_queue import FairQueue
+from paceline.router.placement.load import VerifierLoad
+from paceline.router.placement.ticket import Ticket
 from paceline.router.rounds.counters import QueueTotals
 from paceline.router.rounds.leasing import Leasing
 from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
 from paceline.router.rounds.workers.table import KnownVerifier
-from paceline.types.errors import PacelineError
-from paceline.types.facts import RoundFact
-from paceline.types.messages import NGRAM
 
 POLL_S = 0.05  # room also appears without a message, as during a long prefill
 OPEN_GRACE_S = 4.0  # past the queue timeout, for a verifier to open a session; HTTP's first keep-alive comes after 5 s

@@ -9,16 +9,16 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from paceline.common.types.errors import PacelineError
+from paceline.common.types.messages import SessionOpen
+from paceline.common.types.params import SpeculationMode
+from paceline.common.types.workers import Release, Side
 from paceline.router.rounds.actions import Open
 from paceline.router.rounds.records import RoundRecords
 from paceline.router.rounds.sessions.lease import Lease
 from paceline.router.rounds.sessions.session import Phase, Session
 from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.workers.table import KnownDraftWorker, KnownVerifier
-from paceline.types.errors import PacelineError
-from paceline.types.messages import SessionOpen
-from paceline.types.params import SpeculationMode
-from paceline.types.workers import Release, Side
 
 log = logging.getLogger(__name__)
 

@@ -17,18 +17,10 @@ Output changes only on a verdict with the current round's fence. Late, duplicate
 
 from collections.abc import Sequence
 
-from paceline.router.rounds.credit import CreditGrants
-from paceline.router.rounds.drafts.drafting import DraftCoordinator
-from paceline.router.rounds.leasing import Leasing
-from paceline.router.rounds.records import RoundRecords, network_us
-from paceline.router.rounds.sessions.lease import Lease
-from paceline.router.rounds.sessions.session import Phase, Session
-from paceline.router.rounds.shared_state import RoundsState
-from paceline.router.rounds.verifier_placement import VerifierPlacement
-from paceline.types.draft_tree import FRACTIONS
-from paceline.types.errors import StaleLease, dead_end
-from paceline.types.facts import AheadOutcome, RoundFact, VerifierChange
-from paceline.types.messages import (
+from paceline.common.types.draft_tree import FRACTIONS
+from paceline.common.types.errors import StaleLease, dead_end
+from paceline.common.types.facts import AheadOutcome, RoundFact, VerifierChange
+from paceline.common.types.messages import (
     HEAD,
     NGRAM,
     STILL_HELD,
@@ -39,7 +31,15 @@ from paceline.types.messages import (
     Verdict,
     VerifyResult,
 )
-from paceline.types.requests import Committed, Completed
+from paceline.common.types.requests import Committed, Completed
+from paceline.router.rounds.credit import CreditGrants
+from paceline.router.rounds.drafts.drafting import DraftCoordinator
+from paceline.router.rounds.leasing import Leasing
+from paceline.router.rounds.records import RoundRecords, network_us
+from paceline.router.rounds.sessions.lease import Lease
+from paceline.router.rounds.sessions.session import Phase, Session
+from paceline.router.rounds.shared_state import RoundsState
+from paceline.router.rounds.verifier_placement import VerifierPlacement
 
 # Looking up an enum's member costs as much as a call.
 _VERIFYING = Phase.VERIFYING

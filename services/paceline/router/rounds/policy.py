@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass
 
+from paceline.common.types.table_sizes import AFFINITY_PREFIXES
 from paceline.speculation.controller import Mode
 from paceline.speculation.processors import AheadMode
-from paceline.types.table_sizes import AFFINITY_PREFIXES
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,11 +3,11 @@
 import logging
 from collections.abc import Callable, Sequence
 
+from paceline.common.types.facts import RoundFact, VerifierChange
+from paceline.common.types.messages import Timing
 from paceline.router.rounds.actions import RoundObserver
 from paceline.router.rounds.sessions.session import Phase, Session
 from paceline.router.rounds.shared_state import RoundsState
-from paceline.types.facts import RoundFact, VerifierChange
-from paceline.types.messages import Timing
 
 log = logging.getLogger(__name__)
 

@@ -11,8 +11,12 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
-from paceline.placement.fair_queue import FairQueue
-from paceline.placement.ticket import Ticket
+from paceline.common.types.draft_tree import Trees
+from paceline.common.types.errors import DeadlineExceeded, PacelineError, Unavailable
+from paceline.common.types.messages import DraftResult, StepReport, VerifyResult
+from paceline.common.types.workers import DrafterInfo, DraftInfo, Release, Side, VerifierInfo
+from paceline.router.placement.fair_queue import FairQueue
+from paceline.router.placement.ticket import Ticket
 from paceline.router.rounds.actions import Actions, Open, RoundObserver
 from paceline.router.rounds.counters import LeaseState, ModeState, QueueTotals
 from paceline.router.rounds.credit import CreditGrants
@@ -30,10 +34,6 @@ from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
 from paceline.router.rounds.workers.table import Workers
 from paceline.speculation.steering import Steering
-from paceline.types.draft_tree import Trees
-from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
-from paceline.types.messages import DraftResult, StepReport, VerifyResult
-from paceline.types.workers import DrafterInfo, DraftInfo, Release, Side, VerifierInfo
 
 
 def _no_clock() -> float:

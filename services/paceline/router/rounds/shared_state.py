@@ -4,6 +4,7 @@ import heapq
 import logging
 from collections.abc import Callable
 
+from paceline.common.types.workers import VerifierInfo
 from paceline.router.rounds.actions import Actions
 from paceline.router.rounds.counters import RoundCounters
 from paceline.router.rounds.policy import RoundPolicy
@@ -11,7 +12,6 @@ from paceline.router.rounds.sessions.session import Phase, Session
 from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.router.rounds.workers.modes import VerifierModes
 from paceline.router.rounds.workers.table import Workers
-from paceline.types.workers import VerifierInfo
 
 log = logging.getLogger(__name__)
 

@@ -20,18 +20,7 @@ import math
 from collections.abc import Collection
 from functools import partial
 
-from paceline.placement.affinity import HASH_BLOCK_TOKENS, Affinity
-from paceline.placement.load import Prefill
-from paceline.router.rounds.leasing import Leasing, Place
-from paceline.router.rounds.records import RoundRecords
-from paceline.router.rounds.sessions.lease import Lease
-from paceline.router.rounds.sessions.session import Phase, Session
-from paceline.router.rounds.shared_state import RoundsState
-from paceline.router.rounds.workers.cohorts import Cohorts
-from paceline.router.rounds.workers.modes import VerifierModes
-from paceline.router.rounds.workers.table import KnownVerifier, least_loaded
-from paceline.speculation.cost import CostCurve
-from paceline.types.errors import (
+from paceline.common.types.errors import (
     InvalidRequest,
     Overloaded,
     PacelineError,
@@ -41,9 +30,20 @@ from paceline.types.errors import (
     isolated_failure_error,
     replaced_model_error,
 )
-from paceline.types.facts import DRAINING, VerifierChange
-from paceline.types.requests import Started
-from paceline.types.workers import Side, VerifierInfo
+from paceline.common.types.facts import DRAINING, VerifierChange
+from paceline.common.types.requests import Started
+from paceline.common.types.workers import Side, VerifierInfo
+from paceline.router.placement.affinity import HASH_BLOCK_TOKENS, Affinity
+from paceline.router.placement.load import Prefill
+from paceline.router.rounds.leasing import Leasing, Place
+from paceline.router.rounds.records import RoundRecords
+from paceline.router.rounds.sessions.lease import Lease
+from paceline.router.rounds.sessions.session import Phase, Session
+from paceline.router.rounds.shared_state import RoundsState
+from paceline.router.rounds.workers.cohorts import Cohorts
+from paceline.router.rounds.workers.modes import VerifierModes
+from paceline.router.rounds.workers.table import KnownVerifier, least_loaded
+from paceline.speculation.cost import CostCurve
 
 MAX_REOPENS = 8  # a session fails after this many reopens without a committed token
 MAX_FAILED_VERIFIERS = 2  # a session fails once its own step has failed on this many verifiers

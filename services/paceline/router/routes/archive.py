@@ -5,14 +5,14 @@ import logging
 import time
 from contextlib import suppress
 
-from paceline.config.base import VersionedConfig
-from paceline.config.router import RouterConfig
+from paceline.common.config.base import VersionedConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.routes.classifier import LinearClassifier
 from paceline.router.routes.loading import Routes, load_routes
 from paceline.router.routes.schema import RoutesConfig
 from paceline.router.shared_state import local_folder
 from paceline.router.state_stores import FolderStore, Store, redis_stores, start_stores
-from paceline.types.errors import InvalidRequest
 
 log = logging.getLogger(__name__)
 

@@ -14,9 +14,9 @@ from typing import Annotated, Protocol, Self
 
 from pydantic import Field, ValidationError, model_validator
 
-from paceline.config.base import VersionedConfig
-from paceline.files.text import display_name, open_text
-from paceline.types.errors import InvalidRequest
+from paceline.common.config.base import VersionedConfig
+from paceline.common.files.text import display_name, open_text
+from paceline.common.types.errors import InvalidRequest
 
 FORMAT_VERSION = 1
 NUM_FEATURES = 1 << 16

@@ -5,10 +5,8 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass, field, replace
 
-from paceline.router.routes.schema import Route
-from paceline.router.routes.table import Routing
-from paceline.types.capabilities import IMAGES
-from paceline.types.errors import (
+from paceline.common.types.capabilities import IMAGES
+from paceline.common.types.errors import (
     BudgetExceeded,
     DeadlineExceeded,
     InvalidRequest,
@@ -17,7 +15,9 @@ from paceline.types.errors import (
     PacelineError,
     Unavailable,
 )
-from paceline.types.requests import FailedModel, FallbackReason, Request, RouteChoice, Started, StreamEvent
+from paceline.common.types.requests import FailedModel, FallbackReason, Request, RouteChoice, Started, StreamEvent
+from paceline.router.routes.schema import Route
+from paceline.router.routes.table import Routing
 
 
 @dataclass(slots=True)

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from importlib.metadata import entry_points
 from pathlib import Path
 
-from paceline.config.loading import load
+from paceline.common.config.loading import load
+from paceline.common.types.errors import InvalidRequest, quoted, reason_of
 from paceline.router.routes.classifier import Classifier, LinearClassifier, read_classifier
 from paceline.router.routes.schema import ClassifierSource, RoutesConfig
-from paceline.types.errors import InvalidRequest, quoted, reason_of
 
 PLUGIN_GROUP = "paceline.classifiers"
 

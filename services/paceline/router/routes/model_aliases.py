@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from paceline.common.types.requests import Model, Quota
 from paceline.router.routes.schema import RoutesConfig
-from paceline.types.requests import Model, Quota
 
 ModelAliases = Mapping[str, str]  # as ``RouterConfig.model_aliases``
 

@@ -4,9 +4,9 @@ from typing import Annotated, Any, Self, get_args
 
 from pydantic import Field, model_validator
 
-from paceline.config.base import StrictConfig, VersionedConfig
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import FallbackReason
+from paceline.common.config.base import StrictConfig, VersionedConfig
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import FallbackReason
 
 FORMAT_VERSION = 1
 MAX_FALLBACKS = 4

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from paceline.common.types.requests import Content, MessageBody, Quota, Request, ToolResult
 from paceline.router.routes.schema import Route, RouteRule
-from paceline.types.requests import Content, MessageBody, Quota, Request, ToolResult
 
 CHARS_PER_TOKEN = 4  # the length that a token of a pre-tokenised prompt counts as
 

@@ -10,7 +10,12 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.reloader import Reloader
+from paceline.common.runtime.threads.bounded_thread import BoundedThread
+from paceline.common.types.errors import InvalidRequest, NotFound, Unavailable
+from paceline.common.types.requests import REPLAY_OF, Model, Quota, Request, RouteChoice
 from paceline.router.rounds.workers.table import Workers
 from paceline.router.routes.archive import RouteArchive
 from paceline.router.routes.loading import Routes, load_routes, read_routes_config
@@ -24,11 +29,6 @@ from paceline.router.routes.selection import (
     select,
     uses_token_ids,
 )
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.reloader import Reloader
-from paceline.runtime.threads.bounded_thread import BoundedThread
-from paceline.types.errors import InvalidRequest, NotFound, Unavailable
-from paceline.types.requests import REPLAY_OF, Model, Quota, Request, RouteChoice
 
 log = logging.getLogger(__name__)
 

@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.routes.classifier import MAX_CLASSES, LinearClassifier, features
-from paceline.types.errors import InvalidRequest
 
 MIN_EXAMPLES_PER_CLASS = 5
 _HELD_OUT_ONE_IN = 5

@@ -13,13 +13,13 @@ from typing import Any
 
 from ray import serve
 
-from paceline.config.loading import expand_env, parse
-from paceline.config.router import RouterConfig
+from paceline.common.config.loading import expand_env, parse
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.serve.assembly import build_replica
 from paceline.router.serve.checks import check_config
 from paceline.router.serve.replica import Replica
 from paceline.router.shared_state import state_required
-from paceline.types.errors import InvalidRequest
 
 TARGET_UTILISATION = 0.6  # of a replica's concurrency slots, or of its one core
 SIGNALS = ("places", "cpu")  # Ray metric names; "places" is the use of concurrency slots

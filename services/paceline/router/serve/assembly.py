@@ -6,17 +6,17 @@ import uuid
 from functools import partial
 from pathlib import Path
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.machine.heap import GC_THRESHOLD
+from paceline.common.types.facts import RequestFact
 from paceline.router.metrics import RouterMetrics
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
 from paceline.router.tenants.auth import load_keys
-from paceline.runtime.machine.heap import GC_THRESHOLD
 from paceline.telemetry.provider import setup
 from paceline.telemetry.registry import MetricRegistry
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.text.pool import TextPool
-from paceline.types.facts import RequestFact
 
 log = logging.getLogger(__name__)
 

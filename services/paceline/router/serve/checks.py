@@ -9,17 +9,17 @@ import logging
 import os
 from collections.abc import Callable
 
-from paceline.audit.writer import prepare
-from paceline.config.router import RouterConfig
-from paceline.files import output_kinds
-from paceline.files.outputs import check_output
-from paceline.files.paths import expand_path
+from paceline.common.config.router import RouterConfig
+from paceline.common.files import output_kinds
+from paceline.common.files.outputs import check_output
+from paceline.common.files.paths import expand_path
+from paceline.common.runtime.machine.ports import host_of
+from paceline.common.runtime.rpc.certificates import Certificates
+from paceline.common.runtime.rpc.trust import metrics_token
+from paceline.common.types.errors import Described, InvalidRequest
+from paceline.router.audit.writer import prepare
 from paceline.router.shared_state import cluster_trusts, former_redis_url, is_network_redis, state_required
 from paceline.router.tenants.auth import load_keys
-from paceline.runtime.machine.ports import host_of
-from paceline.runtime.rpc.certificates import Certificates
-from paceline.runtime.rpc.trust import metrics_token
-from paceline.types.errors import Described, InvalidRequest
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning
     if registry.redis and registry.selector:
         raise InvalidRequest("registry", expected="either redis or selector", got=Described("both"))
     if registry.redis:
-        from paceline.redis_client.address import Address
+        from paceline.common.redis_client.address import Address
 
         Address.parse(registry.redis, "registry.redis")
     _check_state(config, warn)

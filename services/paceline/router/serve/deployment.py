@@ -22,15 +22,15 @@ from ray import serve
 from ray.exceptions import RayError
 from ray.job_config import JobConfig
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.machine.heap import loading
+from paceline.common.runtime.machine.ports import Reservation
+from paceline.common.runtime.programs.stop_order import SUPERVISOR_VARIABLE
+from paceline.common.runtime.rate_limited_log import ErrorRateLimitFilter
+from paceline.common.types.errors import Unavailable
 from paceline.router.serve import ray_patches
 from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
 from paceline.router.serve.replica_status import ABORT_GRACE_S, LAST_LINGER_S, LINGER_S, ReplicaStatus
-from paceline.runtime.machine.heap import loading
-from paceline.runtime.machine.ports import Reservation
-from paceline.runtime.programs.stop_order import SUPERVISOR_VARIABLE
-from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
-from paceline.types.errors import Unavailable
 
 log = logging.getLogger(__name__)
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import httpx
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import reason_of
 from paceline.telemetry.export_status import check_export
-from paceline.types.errors import reason_of
 
 AUTOSCALER_TIMEOUT_S = 2.0
 

@@ -11,8 +11,8 @@ from collections.abc import Callable
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from paceline.runtime.machine.ports import authority
-from paceline.runtime.rpc.server import CHANNEL_OPTIONS
+from paceline.common.runtime.machine.ports import authority
+from paceline.common.runtime.rpc.server import CHANNEL_OPTIONS
 
 PEERS_VARIABLE = "PACELINE_PEERS_HOST"  # a DNS name for all routers, such as a headless Service's
 CHECK_INTERVAL_S = 1.0

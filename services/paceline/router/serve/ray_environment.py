@@ -3,9 +3,9 @@
 import os
 import secrets
 
-from paceline.runtime.programs import reaper
-from paceline.runtime.programs.scratch import Scratch
-from paceline.types.errors import Unavailable
+from paceline.common.runtime.programs import reaper
+from paceline.common.runtime.programs.scratch import Scratch
+from paceline.common.types.errors import Unavailable
 
 MAX_LOG_BYTES = 8 << 20
 

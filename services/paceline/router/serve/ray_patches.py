@@ -21,7 +21,7 @@ from ray._private import services as ray_services
 from ray._private import utils as ray_utils
 from ray.serve._private import client as serve_client
 
-from paceline.runtime.programs.reaper import STOP_SIGNALS
+from paceline.common.runtime.programs.reaper import STOP_SIGNALS
 
 node: Any = ray_node  # untyped, because its Node class is replaced below
 raylet: Any = _raylet

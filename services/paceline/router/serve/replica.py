@@ -7,7 +7,14 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.http.application import NO_PAGES
+from paceline.common.runtime.http.server import HttpServer
+from paceline.common.runtime.machine.ports import shared_socket
+from paceline.common.runtime.rpc.certificates import Certificates
+from paceline.common.runtime.rpc.server import READINESS, health_servers
+from paceline.common.runtime.rpc.trust import metrics_token
+from paceline.common.types.errors import Unavailable
 from paceline.router.backend import Backend, LazyBackend
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
@@ -17,14 +24,7 @@ from paceline.router.serve.neighbours import neighbour_status
 from paceline.router.serve.peers import PEERS_VARIABLE, Peers
 from paceline.router.serve.replica_status import ABORT_GRACE_S, CONNECT_WAIT_S, LINGER_S, ReplicaStatus
 from paceline.router.tenants.auth import AllowedHosts, Keys, load_keys
-from paceline.runtime.http.application import NO_PAGES
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.machine.ports import shared_socket
-from paceline.runtime.rpc.certificates import Certificates
-from paceline.runtime.rpc.server import READINESS, health_servers
-from paceline.runtime.rpc.trust import metrics_token
 from paceline.text.pool import TextPool
-from paceline.types.errors import Unavailable
 
 _HEALTH_POLL_S = 0.25
 _SPARE_CALLS = 64  # for health checks, model lists, and rejections with the router's clearer message

@@ -10,12 +10,12 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from paceline.config.router import RouterConfig
-from paceline.redis_client.client import RedisClient
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.runtime.rpc.trust import Trust
 from paceline.router.shared_state import former_redis_url, state_required
 from paceline.router.tenants.auth import load_keys
 from paceline.router.tenants.budgets.redis_store import budget_namespace
-from paceline.runtime.rpc.trust import Trust
 
 LEASE_S = 3.0
 RENEW_INTERVAL_S = 0.5

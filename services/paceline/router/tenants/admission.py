@@ -3,9 +3,9 @@
 import asyncio
 from collections.abc import Callable
 
-from paceline.placement.fair_queue import FairQueue
-from paceline.placement.ticket import Ticket, Work
-from paceline.types.errors import DeadlineExceeded, PacelineError
+from paceline.common.types.errors import DeadlineExceeded, PacelineError
+from paceline.router.placement.fair_queue import FairQueue
+from paceline.router.placement.ticket import Ticket, Work
 
 
 class Admission:

@@ -25,20 +25,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from paceline.config.loading import expand_variables
-from paceline.config.router import RouterConfig
-from paceline.files.strict_yaml import Node, YamlError, YamlLimits, read_yaml
-from paceline.files.text import open_text
+from paceline.common.config.loading import expand_variables
+from paceline.common.config.router import RouterConfig
+from paceline.common.files.strict_yaml import Node, YamlError, YamlLimits, read_yaml
+from paceline.common.files.text import open_text
+from paceline.common.runtime.machine.ports import is_loopback
+from paceline.common.runtime.reloader import Reloader
+from paceline.common.types.errors import Described, InvalidRequest, Unauthenticated, quoted
+from paceline.common.types.format_version import FORMAT_VERSION_KEY, check_format_version
+from paceline.common.types.requests import DEFAULT_TENANT, Quota, Request
 from paceline.router.headers import bearer_key, vendor_key
 from paceline.router.routes.model_aliases import quota_with_model_ids
 from paceline.router.tenants.key_entry import ORDER_HINT, parse_entry
 from paceline.router.tenants.key_mistakes import is_placeholder, looks_reversed
 from paceline.router.tenants.rate_limit import RateLimit, RateStore
-from paceline.runtime.machine.ports import is_loopback
-from paceline.runtime.reloader import Reloader
-from paceline.types.errors import Described, InvalidRequest, Unauthenticated, quoted
-from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
-from paceline.types.requests import DEFAULT_TENANT, Quota, Request
 
 log = logging.getLogger(__name__)
 

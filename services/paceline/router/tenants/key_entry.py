@@ -5,13 +5,13 @@ from collections.abc import Mapping
 
 from pydantic import Field, ValidationError
 
-from paceline.config.base import StrictConfig
-from paceline.config.expectations import describe_expected
-from paceline.config.loading import expand_env
-from paceline.config.values import find_mistakes
-from paceline.files.strict_yaml import Node
-from paceline.types.errors import Described, InvalidRequest
-from paceline.types.requests import TENANT_PATTERN, Budget, Quota
+from paceline.common.config.base import StrictConfig
+from paceline.common.config.expectations import describe_expected
+from paceline.common.config.loading import expand_env
+from paceline.common.config.values import find_mistakes
+from paceline.common.files.strict_yaml import Node
+from paceline.common.types.errors import Described, InvalidRequest
+from paceline.common.types.requests import TENANT_PATTERN, Budget, Quota
 
 MAX_WEIGHT = 1000
 MAX_RATE = 10**12

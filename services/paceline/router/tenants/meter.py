@@ -7,13 +7,13 @@ request that fails before that is free. The rate limit protects the workers, and
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from paceline.placement.ticket import Ticket, Work
+from paceline.common.types.errors import Overloaded, PacelineError
+from paceline.common.types.facts import RequestFact
+from paceline.common.types.requests import Completed, Request
+from paceline.router.placement.ticket import Ticket, Work
 from paceline.router.tenants.auth import Caller
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.router.tenants.reservations import Amounts
-from paceline.types.errors import Overloaded, PacelineError
-from paceline.types.facts import RequestFact
-from paceline.types.requests import Completed, Request
 
 
 class Meter:

@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from paceline.placement.ticket import Ticket, Work
+from paceline.common.types.errors import PacelineError, StaleLease, Unavailable
+from paceline.common.types.requests import Request
+from paceline.router.placement.ticket import Ticket, Work
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.router.tenants.admission import Admission
 from paceline.router.tenants.budgets.ledger import CLOSE_TIMEOUT_S, FLUSH_INTERVAL_S, BudgetLedger
@@ -15,8 +17,6 @@ from paceline.router.tenants.meter import ChoiceMeter, Meter
 from paceline.router.tenants.receipt_stores import ReceiptStore
 from paceline.router.tenants.receipts import Receipt, StreamState
 from paceline.router.tenants.reservations import Demand, Reservation, Reservations
-from paceline.types.errors import PacelineError, StaleLease, Unavailable
-from paceline.types.requests import Request
 
 
 class PromptSize(NamedTuple):

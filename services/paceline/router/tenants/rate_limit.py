@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from paceline.types.errors import Overloaded
+from paceline.common.types.errors import Overloaded
 
 MINUTE_S = 60.0
 MAX_UNPROVEN_RESUMES = 1024  # per minute; finding that a resume has no receipt takes work that no limit counts

@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Protocol
 
-from paceline.audit.resumes import RESUME_WINDOW_S
-from paceline.redis_client.client import RedisClient
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.router.audit.resumes import RESUME_WINDOW_S
 from paceline.router.tenants.host_files import file_name
 from paceline.router.tenants.sqlite_file import FILE_ERRORS, SqliteFile
-from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 

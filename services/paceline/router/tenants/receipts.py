@@ -18,11 +18,11 @@ from dataclasses import astuple, dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
-from paceline.audit.records import hash_tokens, sampling_options
-from paceline.audit.resumes import MAX_FREE_RESUMES, ResumeHistory
+from paceline.common.runtime.threads.offload import offload
+from paceline.router.audit.records import hash_tokens, sampling_options
+from paceline.router.audit.resumes import MAX_FREE_RESUMES, ResumeHistory
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.router.tenants.receipt_stores import ReceiptStore
-from paceline.runtime.threads.offload import offload
 
 _TAG_BYTES = 2  # per token; a wrong guess is billed as a new request
 _WORK_BYTES_PER_TOKEN = 8  # hashing a token takes about as long as parsing this much

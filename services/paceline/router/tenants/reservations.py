@@ -13,9 +13,9 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from paceline.common.types.errors import BudgetExceeded, Overloaded, PacelineError
+from paceline.common.types.requests import Budget
 from paceline.router.tenants.budgets.ledger import BudgetLedger, current_periods
-from paceline.types.errors import BudgetExceeded, Overloaded, PacelineError
-from paceline.types.requests import Budget
 
 LAPSE_S = 10.0  # after a router's last heartbeat; it also has to cover the skew between clocks
 MAX_WAIT_S = 60.0

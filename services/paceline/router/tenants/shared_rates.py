@@ -9,11 +9,11 @@ import math
 import time
 from collections.abc import Callable, Sequence
 
-from paceline.config.router import RouterConfig
-from paceline.redis_client.client import Command
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.client import Command
+from paceline.common.runtime.rpc.trust import Trust
 from paceline.router.state_server import state_client
 from paceline.router.tenants.rate_limit import MINUTE_S, Charge, RateLimit
-from paceline.runtime.rpc.trust import Trust
 
 FLUSH_INTERVAL_S = 0.25
 RETENTION_S = 86_400  # a longer debt is still known to the router that charged it

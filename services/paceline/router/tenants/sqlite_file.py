@@ -10,9 +10,9 @@ from pathlib import Path
 
 import filelock
 
+from paceline.common.runtime.reloader import file_signature
+from paceline.common.runtime.threads.bounded_thread import BoundedThread
 from paceline.router.tenants.host_files import CORRUPT_MARK, PART_SUFFIXES, delete_abandoned
-from paceline.runtime.reloader import file_signature
-from paceline.runtime.threads.bounded_thread import BoundedThread
 
 log = logging.getLogger(__name__)
 

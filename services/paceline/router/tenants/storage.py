@@ -5,8 +5,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from paceline.config.router import RouterConfig
-from paceline.redis_client.client import RedisClient
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.runtime.machine.mounts import MOUNT_TABLE, mount_of
+from paceline.common.types.workers import CacheTier
 from paceline.router.shared_state import CARRY_OVER, former_redis_url, is_network_redis, local_folder
 from paceline.router.state_server import state_client
 from paceline.router.tenants.auth import Keys
@@ -23,8 +25,6 @@ from paceline.router.tenants.receipt_stores import (
     SqliteReceipts,
 )
 from paceline.router.tenants.shared_rates import SharedRates
-from paceline.runtime.machine.mounts import MOUNT_TABLE, mount_of
-from paceline.types.workers import CacheTier
 
 
 def durability_warning(config: RouterConfig, mount_table: Path = MOUNT_TABLE) -> str:

@@ -10,10 +10,10 @@ from contextlib import closing, contextmanager, suppress
 
 from PIL import AvifImagePlugin, ExifTags, Image, ImageOps, JpegImagePlugin, PngImagePlugin, UnidentifiedImageError
 
+from paceline.common.types.errors import Described, InvalidRequest, reason_of
+from paceline.common.types.images import FILE_FORMATS, MAX_FILE_PIXELS, MAX_PIXELS_BY_FORMAT, Pixels
 from paceline.text.images.limits import require_few_pixels, too_many_pixels
 from paceline.text.images.transparency import flatten
-from paceline.types.errors import Described, InvalidRequest, reason_of
-from paceline.types.images import FILE_FORMATS, MAX_FILE_PIXELS, MAX_PIXELS_BY_FORMAT, Pixels
 
 # They are recognised by their content, because clients often mislabel them. Pillow's other formats are rare, and some
 # decode when they are opened or, like EPS, start another program.

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 
 import psutil
 
-from paceline.types.errors import Described, InvalidRequest
-from paceline.types.images import MAX_FILE_BYTES
+from paceline.common.types.errors import Described, InvalidRequest
+from paceline.common.types.images import MAX_FILE_BYTES
 
 MAX_SIDE_PIXELS = 1_000_000  # as in libpng; scaling takes 48 bytes for each pixel of a side
 MAX_BYTES_PER_PIXEL = 16  # twice the usual

@@ -8,8 +8,8 @@ placeholder that is left in the prompt was therefore typed.
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from paceline.common.types.images import MARKER
 from paceline.text.messages import Message
-from paceline.types.images import MARKER
 
 _HIDDEN = "\udc80"  # a lone surrogate, which no valid text has
 

@@ -7,13 +7,13 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+from paceline.common.types.params import MAX_GRAMMAR_CHARS
 from paceline.text.lark import escape, literal
 from paceline.text.tools.rules import GAP, Rules, not_starting_with, repeated, through
 from paceline.text.tools.schemas import ToolSchema
 from paceline.text.tools.string_constraints import FORMAT_REGEXES, pattern_terminal
 from paceline.text.tools.syntax import BareKeys, Keywords, Tags, to_json
 from paceline.text.tools.value_types import Branch, ValueType, keyword
-from paceline.types.params import MAX_GRAMMAR_CHARS
 
 _KEY_CHAR = r"""[^\s<>"':=,{}()\/]"""
 _ANY_KEY = rf"{_KEY_CHAR}(({_KEY_CHAR}|[ \/]){{0,126}}{_KEY_CHAR})?"

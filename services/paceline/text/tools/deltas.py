@@ -1,6 +1,6 @@
 """Collects what the tool-call parser finds, as deltas."""
 
-from paceline.types.chat import ParsedArguments, ParsedCall, ParsedText, ToolDelta
+from paceline.common.types.chat import ParsedArguments, ParsedCall, ParsedText, ToolDelta
 
 
 class Deltas:

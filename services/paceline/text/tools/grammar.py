@@ -6,6 +6,7 @@ schema.
 
 from collections.abc import Iterator, Mapping
 
+from paceline.common.types.params import Grammar
 from paceline.text.lark import ANYTHING, FIXED_SPACING, embed, escape, literal
 from paceline.text.tools.argument_grammar import ArgumentGrammar
 from paceline.text.tools.formats import FORMATS
@@ -13,7 +14,6 @@ from paceline.text.tools.rules import GAP, Rules, not_starting_with, repeated, t
 from paceline.text.tools.scanner import NAME
 from paceline.text.tools.schemas import UNCONSTRAINED, ToolSchema
 from paceline.text.tools.syntax import CallObject, Framing, Json, Layout, Tags
-from paceline.types.params import Grammar
 
 MAX_CALLS = 16  # per constrained output; a small model might otherwise never stop
 # Beyond this size of the list of unconstrained tools, any name is allowed. A grammar with text repeats the list.

@@ -8,12 +8,12 @@ is unrolled to a bounded depth.
 
 from functools import cache, partial
 
+from paceline.common.types.errors import quoted
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.text.lark import embed
 from paceline.text.tools.input_regex import BadGrammar, whole_regex
 from paceline.text.tools.lark_syntax import Choice, Item, LarkGrammar, Regex, Repeat, parse_lark
 from paceline.text.tools.rules import Rules
-from paceline.types.errors import quoted
-from paceline.types.params import Grammar, GrammarKind
 
 MAX_DEPTH = 32
 _MAX_UNROLLED_CHARS = 16_384  # a large recursive grammar gets fewer levels

@@ -5,8 +5,8 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from paceline.common.types.errors import quoted
 from paceline.text.tools.input_regex import BadGrammar, literal_regex
-from paceline.types.errors import quoted
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from paceline.common.types.chat import ParsedText, ToolDelta
 from paceline.text.tools.boundaries import Boundaries
 from paceline.text.tools.brackets import BracketReader, skip_surplus_brackets
 from paceline.text.tools.conversion import Conversion, Section, whole_arguments
@@ -21,7 +22,6 @@ from paceline.text.tools.syntax import CallObject, Keywords, Layout, Tags
 from paceline.text.tools.tag_boundaries import TagBoundaries
 from paceline.text.tools.tags import TagReader
 from paceline.text.tools.toolset import Toolset
-from paceline.types.chat import ParsedText, ToolDelta
 
 
 class ToolCallParser:

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.text.lark import FIXED_SPACING, dump_schema
 from paceline.text.tools.input_grammar import InputGrammar
 from paceline.text.tools.value_types import resolve
-from paceline.types.errors import InvalidRequest
 
 _ANNOTATION = "x-paceline"
 _VALUE_ANNOTATION = "x-paceline-value"  # a verifier that knows only the other would relax a value to an object

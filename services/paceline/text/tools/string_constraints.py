@@ -3,8 +3,8 @@
 import re
 from collections.abc import Mapping
 
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.text.lark import ANYTHING, embed
-from paceline.types.params import Grammar, GrammarKind
 
 _DAY = "(0[1-9]|1[0-2])-(0[1-9]|1[0-9]|2[0-8])|(0[13-9]|1[0-2])-(29|30)|(0[13578]|1[02])-31"
 _LEAP_YEAR = "[0-9]{2}(0[48]|[2468][048]|[13579][26])|([02468][048]|[13579][26])00"

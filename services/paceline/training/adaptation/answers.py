@@ -5,11 +5,11 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from random import Random
 
+from paceline.common.files.completions import CapturedCompletion
 from paceline.engine.assembly import EngineSpec, LoadedEngine
 from paceline.engine.kv_cache.plan import KvCosts
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.files.completions import CapturedCompletion
 from paceline.text.codec import TextCodec
 from paceline.text.reasoning import thinking_variables
 from paceline.training.capture.batching import Batcher

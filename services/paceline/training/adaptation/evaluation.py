@@ -14,7 +14,7 @@ from torch import Tensor
 
 from paceline.drafters.translation.choice import SHORTLIST
 from paceline.engine.loader.checkpoint.adapter import DRAFT_TOKENS
-from paceline.sampling.noise import target_exponentials
+from paceline.engine.sampling.noise import target_exponentials
 from paceline.training.adaptation.examples import Example
 from paceline.training.adaptation.model import AdaptedModel
 from paceline.training.adaptation.scores import Score

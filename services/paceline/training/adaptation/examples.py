@@ -10,9 +10,9 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
+from paceline.common.files.completions import CapturedCompletion
 from paceline.drafters.translation.translator import Translator
 from paceline.drafters.window import Window
-from paceline.files.completions import CapturedCompletion
 from paceline.text.codec import token_table, vocabularies_differ
 
 MAX_PROMPT_TOKENS = 512

@@ -12,6 +12,8 @@ from safetensors.torch import save
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from paceline.common.files.atomic import write_atomically
+from paceline.common.types.errors import Unsupported
 from paceline.engine.loader import resolver
 from paceline.engine.loader.checkpoint import families
 from paceline.engine.loader.checkpoint.adapter import DOWN, UP, AdapterConfig, read_adapter
@@ -21,10 +23,8 @@ from paceline.engine.loader.checkpoint.weights import Weights, require_exact_wei
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.merge import read_update
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.files.atomic import write_atomically
 from paceline.training.adaptation.examples import MAX_ANSWER_TOKENS, MAX_PROMPT_TOKENS
 from paceline.training.precision import compute_dtype
-from paceline.types.errors import Unsupported
 
 RANK = 24
 _MAX_STORED_TOKENS = 768

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from pathlib import Path
 
-from paceline.files.atomic import write_atomically
+from paceline.common.files.atomic import write_atomically
 from paceline.training.capture.conversations import Conversation
 
 _FILE = "seen_prompts.txt"

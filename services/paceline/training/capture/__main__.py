@@ -4,10 +4,10 @@ import signal
 from collections.abc import Sequence
 from functools import partial
 
-from paceline.runtime.programs.command import EXIT_INTERRUPTED, log_line, report_error
-from paceline.runtime.programs.process import on_stop_signals
+from paceline.common.runtime.programs.command import EXIT_INTERRUPTED, log_line, report_error
+from paceline.common.runtime.programs.process import on_stop_signals
+from paceline.common.types.errors import PacelineError
 from paceline.training.capture.options import command
-from paceline.types.errors import PacelineError
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

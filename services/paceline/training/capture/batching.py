@@ -4,12 +4,12 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from paceline.common.files.completions import CapturedCompletion
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.messages import TokenLogprobs
 from paceline.engine.interface import Engine, Slice, StepPlan
 from paceline.engine.kv_cache.pages import KvRequest
-from paceline.files.completions import CapturedCompletion
 from paceline.training.capture.dialogue import TurnRequest
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import TokenLogprobs
 
 
 @dataclass(slots=True)

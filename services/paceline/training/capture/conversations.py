@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from paceline.files.prompts import AUTO, Prompt, PromptFormat, read_prompts
-from paceline.runtime.programs.command import Progress
+from paceline.common.files.prompts import AUTO, Prompt, PromptFormat, read_prompts
+from paceline.common.runtime.programs.command import Progress
 
 _PROMPTS_PER_LOG_LINE = 500_000
 

@@ -3,12 +3,12 @@
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from paceline.files.completions import CapturedCompletion
+from paceline.common.files.completions import CapturedCompletion
+from paceline.common.types.messages import TokenLogprobs
+from paceline.common.types.params import SamplingParams
 from paceline.text.codec import TextCodec
 from paceline.training.capture.conversations import Conversation
 from paceline.training.capture.recipe import CaptureRecipe
-from paceline.types.messages import TokenLogprobs
-from paceline.types.params import SamplingParams
 
 _LOGPROB_DIGITS = 2
 

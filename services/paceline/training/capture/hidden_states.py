@@ -9,12 +9,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from paceline.datasets import Sample
+from paceline.cache.targets import Sample
+from paceline.common.files.completions import CapturedCompletion
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SamplingParams
 from paceline.engine.bits import bf16_bits
 from paceline.engine.interface import Engine, HiddenStatesSpec, Slice, StepPlan
-from paceline.files.completions import CapturedCompletion
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SamplingParams
 
 _GREEDY = SamplingParams(temperature=0)
 _PART_SHIFT = 40  # a sample's key is (part << _PART_SHIFT) + the index of its first completion in the file

@@ -4,12 +4,13 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from pathlib import Path
 
-from paceline.datasets import CacheSpec, TargetCacheWriter, seal
+from paceline.cache.targets import CacheSpec, TargetCacheWriter, seal
+from paceline.common.files.completions import CapturedCompletion, CompletionLog, load
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.hidden.config import default_layer_ids
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Engine, EngineInfo
-from paceline.files.completions import CapturedCompletion, CompletionLog, load
-from paceline.runtime.programs.command import Progress
 from paceline.text.codec import TextCodec
 from paceline.training.capture.batching import Batcher
 from paceline.training.capture.conversations import Conversations, read_conversations
@@ -17,7 +18,6 @@ from paceline.training.capture.dialogue import Dialogue, TurnRequest
 from paceline.training.capture.hidden_states import HiddenStateExtractor, build_sequences
 from paceline.training.capture.options import CaptureOptions
 from paceline.training.progress import CaptureProgress
-from paceline.types.errors import InvalidRequest
 
 _DEFAULT_NUM_LAYERS = 5  # as in DeepSpec
 

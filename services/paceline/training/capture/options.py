@@ -6,16 +6,16 @@ from typing import Any
 
 import click
 
-from paceline.config.common import WEIGHTS
-from paceline.datasets.writer import SHARD_BYTES
-from paceline.files import output_kinds
-from paceline.files.outputs import check_output
-from paceline.files.prompts import PromptFormat
-from paceline.runtime.programs.arguments import Command, ListOption
-from paceline.runtime.programs.output_options import OutputPath, check_outputs
-from paceline.runtime.programs.prompt_options import prompt_format_options
+from paceline.cache.targets.writer import SHARD_BYTES
+from paceline.common.config.common import WEIGHTS
+from paceline.common.files import output_kinds
+from paceline.common.files.outputs import check_output
+from paceline.common.files.prompts import PromptFormat
+from paceline.common.runtime.programs.arguments import Command, ListOption
+from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.runtime.programs.prompt_options import prompt_format_options
+from paceline.common.types.errors import InvalidRequest
 from paceline.training.capture.recipe import CaptureRecipe
-from paceline.types.errors import InvalidRequest
 
 _DEFAULTS = CaptureRecipe()
 _DEFAULT_KV_TOKENS = 98304  # enough for 128 completions of the default length with their prompts

@@ -3,9 +3,9 @@
 import hashlib
 from dataclasses import dataclass
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import MIN_TEMPERATURE, SamplingParams
 from paceline.training.capture.conversations import Conversation
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import MIN_TEMPERATURE, SamplingParams
 
 _MAX_SAMPLES = 256
 

@@ -14,8 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypedDict
 
-from paceline.files.outputs import FileKind, FolderKind, write_output
-from paceline.types.errors import InvalidRequest
+from paceline.common.files.outputs import FileKind, FolderKind, write_output
+from paceline.common.types.errors import InvalidRequest
 
 _DOMAIN_MODULES = {
     "code": "code",

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import click
 
-from paceline.runtime.programs.arguments import Command
-from paceline.runtime.programs.command import report_error
-from paceline.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.runtime.programs.arguments import Command
+from paceline.common.runtime.programs.command import report_error
+from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
+from paceline.common.types.errors import InvalidRequest
 from paceline.training.prompts import DOMAINS, PROMPTS_FOLDER, write_prompts
-from paceline.types.errors import InvalidRequest
 
 
 @click.command("python -m paceline.training.prompts", cls=Command)

@@ -2,11 +2,11 @@
 
 from collections.abc import Callable, Sequence
 
+from paceline.cache.prefixes.tiers import TieredCache
+from paceline.common.runtime.rpc.trust import Connect
+from paceline.common.runtime.worker.service import Runner
+from paceline.common.types.messages import StepReport
 from paceline.engine.round_engine import BatchResult
-from paceline.prefix_cache.tiers import TieredCache
-from paceline.runtime.rpc.trust import Connect
-from paceline.runtime.worker.service import Runner
-from paceline.types.messages import StepReport
 from paceline.verifier.delegating.process.client import RemoteEngine
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.executor import Executor

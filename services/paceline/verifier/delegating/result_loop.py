@@ -5,9 +5,9 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 
+from paceline.common.types.facts import StepRun
+from paceline.common.types.messages import StepReport
 from paceline.engine.round_engine import BatchResult, EngineFailed
-from paceline.types.facts import StepRun
-from paceline.types.messages import StepReport
 from paceline.verifier.delegating.executor import DelegatingExecutor
 from paceline.verifier.delegating.process.client import RemoteEngine, StepStream
 from paceline.verifier.executor import Deliver

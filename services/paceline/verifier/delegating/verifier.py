@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import count
 
+from paceline.common.types.messages import HEAD, NGRAM, Resync, StepReport, Verdict, VerifyResult, VerifyTask
 from paceline.engine.interface import EngineInfo, Scores, SliceResult
 from paceline.engine.round_engine import NO_SCORES, BatchResult, BatchUpdate, Grant, NewRequest, StepFeatures
-from paceline.sampling.sampler import NO_TOKEN
+from paceline.engine.sampling.sampler import NO_TOKEN
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain, TreeRow
 from paceline.text.output_processor import Detokenizer
-from paceline.types.messages import HEAD, NGRAM, Resync, StepReport, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.delegating.features import FeatureCache, SessionFeatures
 from paceline.verifier.delegating.outputs import RequestOutput, judge, outputs_of
 from paceline.verifier.feeds import FeatureRange

@@ -12,11 +12,11 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 
+from paceline.cache.prefixes.record import Record
+from paceline.common.runtime.threads.compute import ComputeThread
 from paceline.engine.kv_cache.block_layout import PIECE_BYTES, Block, BlockLayout, LayerGroup, Part, piece_sizes
 from paceline.engine.kv_cache.blocks import Blocks
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.prefix_cache.record import Record
-from paceline.runtime.threads.compute import ComputeThread
 from paceline.verifier.native.page_loads import PageLoad, page_layout
 from paceline.verifier.native.whole_blocks import WholeBlockPrefix
 from paceline.verifier.tiers.chain import Chain

@@ -5,14 +5,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from paceline.cache.prefixes.tiers import TieredCache
+from paceline.common.runtime.rpc.trust import Connect
+from paceline.common.runtime.threads.compute import ComputeThread
 from paceline.engine import isolation
 from paceline.engine.interface import Engine, FeatureRows, StepPlan, StepResult
 from paceline.engine.kv_cache.block_layout import Block
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.vision.images import NativeImages
-from paceline.prefix_cache.tiers import TieredCache
-from paceline.runtime.rpc.trust import Connect
-from paceline.runtime.threads.compute import ComputeThread
 from paceline.verifier.executor import Executor
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.native.block_cache import CHECKPOINTS, NativeBlockCache

@@ -8,7 +8,7 @@ found too late for that, so the row of such a session is discarded.
 from collections.abc import Sequence
 
 from paceline.engine.interface import Slice, StepPlan, StepResult
-from paceline.sampling.sampler import NO_TOKEN
+from paceline.engine.sampling.sampler import NO_TOKEN
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain
 from paceline.speculation.draft_scheduler import select_packed
 from paceline.verifier.sessions import VerifierSession

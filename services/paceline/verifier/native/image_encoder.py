@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable
 from functools import partial
 
+from paceline.common.runtime.threads.compute import ComputeThread
+from paceline.common.runtime.threads.shares import FairSemaphore
 from paceline.engine.vision.images import NativeImages, StoredImage
-from paceline.runtime.threads.compute import ComputeThread
-from paceline.runtime.threads.shares import FairSemaphore
 from paceline.verifier.native.schedule import MAX_ITL_SLOWDOWN
 from paceline.verifier.native.verifier import ImageWait, NativeVerifier
 

@@ -6,13 +6,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from functools import partial
 
+from paceline.cache.prefixes.blocks import make_layout_digest
+from paceline.cache.prefixes.record import Record
+from paceline.common.runtime.threads.compute import ComputeThread
 from paceline.engine.kv_cache.block_layout import Block, BlockLayout, LayerGroup, Part
 from paceline.engine.kv_cache.blocks import KV, Blocks
 from paceline.engine.kv_cache.pages import PendingPrefix
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.prefix_cache.blocks import make_layout_digest
-from paceline.prefix_cache.record import Record
-from paceline.runtime.threads.compute import ComputeThread
 from paceline.verifier.tiers.chain import Chain
 from paceline.verifier.tiers.engine_cache import BlockRecords, Copied
 

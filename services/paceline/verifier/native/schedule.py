@@ -16,9 +16,9 @@ Decodes that were not scheduled move ahead of those that were.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from paceline.common.types.moving_average import Ema
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.draft_scheduler import DraftOffer, select
-from paceline.types.moving_average import Ema
 from paceline.verifier.sessions import MIN_TOKEN_BUDGET
 
 MIN_PREFILL_CHUNK = 16  # smaller chunks re-read the prompt's KV cache too often to pay off

@@ -9,9 +9,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from paceline.common.runtime.threads.compute import ComputeThread, with_time_limit
+from paceline.common.types.facts import StepRun
 from paceline.engine.round_engine import EngineFailed
-from paceline.runtime.threads.compute import ComputeThread, with_time_limit
-from paceline.types.facts import StepRun
 from paceline.verifier.executor import STEP_TIMEOUT_S, Deliver
 from paceline.verifier.native.executor import NativeExecutor
 from paceline.verifier.native.verifier import NativeVerifier

@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from paceline.common.types.images import ImageSpan
+from paceline.common.types.messages import StepReport
 from paceline.engine.interface import EngineInfo, Slice, SliceResult, StepPlan, StepResult
 from paceline.text.output_processor import Detokenizer
-from paceline.types.images import ImageSpan
-from paceline.types.messages import StepReport
 from paceline.verifier.native.admission import KvAdmission, KvAllocator
 from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.native.schedule import PrefillLimiter, RoundRobinQueue, TokenAllocation, schedule_step

@@ -5,11 +5,11 @@ Such blocks come from releases up to 0.4.0, and from verifiers with ``trim_slidi
 
 from collections.abc import Sequence
 
+from paceline.cache.prefixes.record import Record
+from paceline.common.runtime.threads.compute import ComputeThread
 from paceline.engine.kv_cache.block_layout import Block
 from paceline.engine.kv_cache.blocks import KV, Blocks
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.prefix_cache.record import Record
-from paceline.runtime.threads.compute import ComputeThread
 from paceline.verifier.ledger import SessionLedger
 from paceline.verifier.native.page_loads import PageLoad, page_layout
 from paceline.verifier.tiers.chain import Chain

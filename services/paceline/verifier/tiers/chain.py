@@ -3,12 +3,12 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from paceline.cache.prefixes.blocks import make_key
+from paceline.cache.prefixes.record import Link
+from paceline.common.types.packed_tokens import leading
+from paceline.common.types.prefix_memo import PrefixMemo
 from paceline.engine.kv_cache.block_layout import Block, BlockLayout
 from paceline.engine.kv_cache.prefix import hash_page, hash_pages, hash_prompt, make_salt
-from paceline.prefix_cache.blocks import make_key
-from paceline.prefix_cache.record import Link
-from paceline.types.packed_tokens import leading
-from paceline.types.prefix_memo import PrefixMemo
 from paceline.verifier.ledger import SessionLedger
 
 

@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from paceline.cache.prefixes.tiers import TieredCache, WritePolicy
+from paceline.common.types.messages import SessionOpen
 from paceline.engine.kv_cache.block_layout import Block
-from paceline.prefix_cache.tiers import TieredCache, WritePolicy
-from paceline.types.messages import SessionOpen
 from paceline.verifier.sessions import VerifierSession
 from paceline.verifier.tiers.chain import Chain
 from paceline.verifier.tiers.engine_cache import EngineCache

@@ -8,8 +8,8 @@ from asyncio import Future
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from paceline.cache.prefixes.record import Record
 from paceline.engine.kv_cache.block_layout import Block, BlockLayout
-from paceline.prefix_cache.record import Record
 from paceline.verifier.tiers.chain import Chain
 
 

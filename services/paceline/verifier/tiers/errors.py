@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
 
 _warn = RateLimitedLogger(logging.getLogger(__name__))
 

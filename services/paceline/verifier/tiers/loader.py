@@ -13,9 +13,9 @@ from contextlib import ExitStack, aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from paceline.cache.prefixes.record import MEMORY, Record
+from paceline.cache.prefixes.tiers import FREE, PrefixMatch, Price, TieredCache
 from paceline.engine.kv_cache.block_layout import Block
-from paceline.prefix_cache.record import MEMORY, Record
-from paceline.prefix_cache.tiers import FREE, PrefixMatch, Price, TieredCache
 from paceline.verifier.tiers.chain import Chain, KeyedBlock, batches, links_of
 from paceline.verifier.tiers.engine_cache import BlockRecords, Copied, EnginePrefix, LoadTarget, Residence
 from paceline.verifier.tiers.pricing import Pricing

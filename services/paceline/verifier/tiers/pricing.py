@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
-from paceline.prefix_cache.read_speed import Estimate
+from paceline.cache.prefixes.read_speed import Estimate
 
 FIRST_CONTEXT_TOKENS = 2048  # contexts are classed by doubling from here, since attention's cost grows with them
 MIN_PREFILL_ROWS = 256  # a smaller step mostly times the reading of the weights

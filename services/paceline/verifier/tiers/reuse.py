@@ -6,7 +6,7 @@ wear out a disk with one-off prompts.
 
 from collections import OrderedDict
 
-from paceline.types.table_sizes import TRACKED_BLOCKS
+from paceline.common.types.table_sizes import TRACKED_BLOCKS
 from paceline.verifier.tiers.chain import Chain
 
 MAX_ALLOWANCE_TOKENS = 1 << 20

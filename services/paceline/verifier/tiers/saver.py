@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from paceline.cache.prefixes.record import Record
+from paceline.cache.prefixes.tiers import TieredCache, WritePolicy
 from paceline.engine.kv_cache.block_layout import Block
-from paceline.prefix_cache.record import Record
-from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.verifier.tiers.chain import KeyedBlock, links_of
 from paceline.verifier.tiers.engine_cache import BlockRecords, Copied, EngineCache, EnginePrefix
 from paceline.verifier.tiers.errors import losing_only_hits

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.tier import Tier
+from paceline.cache.prefixes.memory import MemoryTier
+from paceline.cache.prefixes.tier import Tier
 from paceline.verifier.tiers.chain import KeyedBlock, batches, links_of
 from paceline.verifier.tiers.engine_cache import BlockRecords, EnginePrefix
 from paceline.verifier.tiers.errors import losing_only_hits

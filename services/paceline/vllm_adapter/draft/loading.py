@@ -10,7 +10,8 @@ from vllm.usage.usage_lib import UsageContext
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor import Executor
 
-from paceline.config.draft import DraftEngineConfig
+from paceline.common.config.draft import DraftEngineConfig
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.drafters.model import DEVICE_STEP_TOKENS
 from paceline.engine.devices import require_device
 from paceline.engine.kv_cache.capacity import KvBudget
@@ -20,7 +21,6 @@ from paceline.engine.kv_cache.shapes import CacheShape
 from paceline.engine.loader.footprint import file_bytes
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.vllm_adapter import arguments
 from paceline.vllm_adapter.draft.coexistence import unload
 from paceline.vllm_adapter.draft.engine import VllmDraftEngine

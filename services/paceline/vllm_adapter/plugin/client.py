@@ -9,10 +9,10 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.types.moving_average import Ema
+from paceline.common.types.workers import Side, VerifierInfo
 from paceline.speculation.cost import MAX_SLOWDOWN
-from paceline.types.moving_average import Ema
-from paceline.types.workers import Side, VerifierInfo
 from paceline.vllm_adapter.plugin import discovery
 from paceline.vllm_adapter.plugin.options import PluginOptions
 from paceline.vllm_adapter.plugin.pool import Pool, Round

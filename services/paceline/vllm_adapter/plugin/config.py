@@ -3,7 +3,7 @@
 from vllm.config import SpeculativeConfig
 from vllm.v1.worker.gpu.spec_decode.speculator_config import SpeculatorConfig
 
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.vllm_adapter.plugin.options import parse_options
 
 

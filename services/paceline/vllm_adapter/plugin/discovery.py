@@ -5,8 +5,8 @@ import logging
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 
-from paceline.runtime.machine.ports import authority, host_of
-from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.machine.ports import authority, host_of
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 

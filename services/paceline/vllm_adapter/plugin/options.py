@@ -6,13 +6,13 @@ from typing import Any
 
 from pydantic import Field, field_validator
 
-from paceline.config.base import StrictConfig
-from paceline.config.common import ClusterTls
-from paceline.config.loading import parse
-from paceline.runtime.machine.ports import host_of
-from paceline.runtime.rpc.trust import VARIABLE, Trust
+from paceline.common.config.base import StrictConfig
+from paceline.common.config.common import ClusterTls
+from paceline.common.config.loading import parse
+from paceline.common.runtime.machine.ports import host_of
+from paceline.common.runtime.rpc.trust import VARIABLE, Trust
+from paceline.common.types.errors import InvalidRequest
 from paceline.speculation.processors import AheadMode
-from paceline.types.errors import InvalidRequest
 
 _ADDRESS = re.compile(r"(?:[\w-]{1,63}(?:\.[\w-]{1,63})*\.?|\[[0-9a-fA-F:.]+\]):(\d{1,5})", re.ASCII)
 MAX_PORT = 65535

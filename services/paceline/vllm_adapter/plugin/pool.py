@@ -6,9 +6,9 @@ import threading
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.rpc.trust import Connect
-from paceline.types.workers import VerifierInfo
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.rpc.trust import Connect
+from paceline.common.types.workers import VerifierInfo
 from paceline.vllm_adapter.plugin.options import PluginOptions
 from paceline.vllm_adapter.plugin.session import PluginSession
 from paceline.vllm_adapter.plugin.worker import Worker

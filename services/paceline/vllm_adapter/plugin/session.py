@@ -3,11 +3,11 @@
 import uuid
 from collections.abc import Sequence
 
+from paceline.common.types.draft_tree import Commit
+from paceline.common.types.messages import DraftTask, Fence, PrefixDigest, SessionOpen
+from paceline.common.types.params import SamplingParams
+from paceline.common.types.workers import Release, Side
 from paceline.speculation.draft_buffer import DraftBuffer
-from paceline.types.draft_tree import Commit
-from paceline.types.messages import DraftTask, Fence, PrefixDigest, SessionOpen
-from paceline.types.params import SamplingParams
-from paceline.types.workers import Release, Side
 
 # vLLM verifies K rows whatever the length of a draft, and the deadline bounds the drafting time, so both are priced as
 # practically free. A price of 0 would mean a fixed K, for which a worker makes the round wait for the prompt's prefill.

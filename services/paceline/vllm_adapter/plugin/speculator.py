@@ -22,8 +22,8 @@ from vllm.v1.worker.gpu.input_batch import InputBatch
 from vllm.v1.worker.gpu.spec_decode.speculator import BaseSpeculator
 from vllm.v1.worker.gpu.states import RequestState
 
-from paceline.types.vocabulary import VocabularyDigest
-from paceline.types.workers import VerifierInfo
+from paceline.common.types.vocabulary import VocabularyDigest
+from paceline.common.types.workers import VerifierInfo
 from paceline.vllm_adapter.plugin.client import DraftClient, NewTokens
 from paceline.vllm_adapter.plugin.options import parse_options
 from paceline.vllm_adapter.resources import vllm_resources

@@ -10,17 +10,17 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
 
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.rpc.breaker import Breaker, BreakerState
+from paceline.common.runtime.rpc.trust import Connect
+from paceline.common.types.draft_tree import MAX_PATH_TOKENS, Commits, Trees
+from paceline.common.types.errors import DeadlineExceeded, PacelineError, Unavailable
+from paceline.common.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, SessionOpen
+from paceline.common.types.workers import DraftInfo, Release, Side, VerifierInfo
 from paceline.discovery.links import DraftAdapter, Info, Link
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.rpc.breaker import Breaker, BreakerState
-from paceline.runtime.rpc.trust import Connect
 from paceline.speculation.draft_buffer import DraftBuffer, rows_by_lease
 from paceline.speculation.processors import may_draft_ahead
 from paceline.speculation.tree_timing import DraftRoundTrip
-from paceline.types.draft_tree import MAX_PATH_TOKENS, Commits, Trees
-from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
-from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, SessionOpen
-from paceline.types.workers import DraftInfo, Release, Side, VerifierInfo
 from paceline.vllm_adapter.plugin.options import PluginOptions
 from paceline.vllm_adapter.plugin.session import PluginSession
 

@@ -1,13 +1,13 @@
 """A draft does not end inside what the target writes as one token."""
 
 import pytest
+from paceline.common.types.messages import Proposal
 from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.fragments import FragmentRates
 from paceline.drafters.translation.translator import Translator
 from paceline.speculation.length import LengthPolicy
 from paceline.speculation.pricing import Prices
 from paceline.speculation.requests import DraftRequest
-from paceline.types.messages import Proposal
 
 from tests.unit.draft.draft_kit import session
 from tests.unit.drafters.translation.kit import propose, reciting, tokenizer_files

@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 
 import pytest
+from paceline.common.types.params import Grammar, GrammarKind
 from paceline.drafters.choice import ChoiceDrafter
 from paceline.drafters.lookups.prediction import PredictionDrafter
 from paceline.drafters.translation.drafter import TranslatingDrafter
@@ -11,7 +12,6 @@ from paceline.drafters.translation.translator import Translator
 from paceline.engine.fake.engine import FakeOptions
 from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.speculation.tree_timing import TreeSchedule
-from paceline.types.params import Grammar, GrammarKind
 
 from tests.agreement import agree
 from tests.unit.draft.draft_kit import RecordingEngine

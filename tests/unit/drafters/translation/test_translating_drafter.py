@@ -6,14 +6,14 @@ from itertools import product
 
 import pytest
 import torch
+from paceline.common.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
 from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.grammar import make_grammars
-from paceline.sampling.noise import Noise, target_exponentials
-from paceline.sampling.sampler import Row, sample
+from paceline.engine.sampling.noise import Noise, target_exponentials
+from paceline.engine.sampling.sampler import Row, sample
 from paceline.speculation.pricing import Prices
-from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 
 from tests.agreement import agree

@@ -1,8 +1,8 @@
 """Prefix-aware routing prefers a verifier with the cached prefix, unless it is much busier."""
 
-from paceline.placement import affinity
-from paceline.placement.affinity import HASH_BLOCK_TOKENS, Affinity, prefix_hashes
-from paceline.placement.load import PREFILL_TOKENS_PER_SESSION
+from paceline.router.placement import affinity
+from paceline.router.placement.affinity import HASH_BLOCK_TOKENS, Affinity, prefix_hashes
+from paceline.router.placement.load import PREFILL_TOKENS_PER_SESSION
 
 from tests.unit.router.rounds.test_workers import registry, select, target
 

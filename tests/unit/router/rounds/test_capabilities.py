@@ -1,12 +1,12 @@
 """Placement and drafting where a model has verifiers with different engines."""
 
 import pytest
+from paceline.common.types.capabilities import RELAXED_ACCEPTANCE
+from paceline.common.types.errors import Unsupported
+from paceline.common.types.messages import Proposal
+from paceline.common.types.workers import Side
 from paceline.speculation.request_pricing import DrafterStats, RequestPricing
 from paceline.speculation.step_costs import StepCosts
-from paceline.types.capabilities import RELAXED_ACCEPTANCE
-from paceline.types.errors import Unsupported
-from paceline.types.messages import Proposal
-from paceline.types.workers import Side
 
 from tests.unit.router.rounds.test_rounds import played
 from tests.unit.router.rounds.test_workers import registry, target

@@ -1,10 +1,10 @@
 """Batch dispatch times, with one cohort and with two."""
 
 import pytest
+from paceline.common.types.moving_average import Ema
 from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.learned_cost import LearnedCostCurve
-from paceline.types.moving_average import Ema
 
 DEADLINE = 0.1
 FLAT = ((1, 0.025), (64, 0.025))

@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
-from paceline.types.draft_tree import Trees
-from paceline.types.facts import LateDraftScore
-from paceline.types.messages import StepReport
-from paceline.types.workers import DrafterInfo, DraftInfo
+from paceline.common.types.draft_tree import Trees
+from paceline.common.types.facts import LateDraftScore
+from paceline.common.types.messages import StepReport
+from paceline.common.types.workers import DrafterInfo, DraftInfo
 
 from tests.scripts.test_rounds import Router
 from tests.unit.router.rounds.test_draft_recovery import play

@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from paceline.common.types.messages import HEAD, DraftResult, Proposal
+from paceline.common.types.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationMode, SpeculationParams
 from paceline.router.rounds.drafts.heads import draft_sources
 from paceline.router.rounds.sessions.session import Phase, SessionSpec
 from paceline.speculation.steering import Restriction, Scope, Steering
-from paceline.types.messages import HEAD, DraftResult, Proposal
-from paceline.types.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationMode, SpeculationParams
 
 from tests.unit.router.rounds.test_draft_recovery import play
 from tests.unit.router.rounds.test_rounds import played

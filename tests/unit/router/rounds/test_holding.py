@@ -3,12 +3,12 @@
 from dataclasses import replace
 
 import pytest
-from paceline.placement.fair_queue import FairQueue
-from paceline.placement.start import LatencyTargets
-from paceline.placement.ticket import Ticket
+from paceline.common.types.workers import CacheTier, CacheUsage
+from paceline.router.placement.fair_queue import FairQueue
+from paceline.router.placement.start import LatencyTargets
+from paceline.router.placement.ticket import Ticket
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
-from paceline.types.workers import CacheTier, CacheUsage
 
 from tests.scripts.test_rounds import Router
 from tests.unit.router.rounds.test_rounds import played

@@ -5,16 +5,16 @@ import logging
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.types import wire
+from paceline.common.types.facts import RoundFact
+from paceline.common.types.messages import StepReport, Trace, VerifyResult, round_trace
+from paceline.common.types.params import SpeculationMode
 from paceline.discovery.links import from_draft_results, from_verify_results
 from paceline.router.rounds import rounds
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.sessions.session import Phase
 from paceline.router.rounds.shared_state import MIN_TIMERS_TO_PRUNE
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.types import wire
-from paceline.types.facts import RoundFact
-from paceline.types.messages import StepReport, Trace, VerifyResult, round_trace
-from paceline.types.params import SpeculationMode
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier

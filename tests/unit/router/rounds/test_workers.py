@@ -1,10 +1,10 @@
 """Load balancing across verifiers and draft workers."""
 
 import pytest
-from paceline.placement.load import Prefill
+from paceline.common.types.errors import NotFound
+from paceline.common.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
+from paceline.router.placement.load import Prefill
 from paceline.router.rounds.workers.table import Workers, least_loaded
-from paceline.types.errors import NotFound
-from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 
 
 def target(model: str = "m", numerics: str = "a", **fields: object) -> VerifierInfo:

@@ -3,9 +3,9 @@
 import json
 from contextlib import asynccontextmanager
 
-from paceline.config.router import AuditConfig, RouterConfig
+from paceline.common.config.router import AuditConfig, RouterConfig
+from paceline.common.types.capabilities import Capabilities
 from paceline.router.tenants.auth import OPEN, load_keys
-from paceline.types.capabilities import Capabilities
 
 from tests.scripted_model import frontend
 from tests.unit.router.router_workers import ScriptedVerifier, VerifierScript

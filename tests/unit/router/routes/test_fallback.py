@@ -5,10 +5,13 @@ import json
 from dataclasses import replace
 
 import pytest
-from paceline.audit.reading import find_responses
 from paceline.cli.operations.status import route_and_budget_lines
+from paceline.common.files.prompts import Prompt
+from paceline.common.types.errors import NotFound, Unavailable
+from paceline.common.types.facts import RequestFact
+from paceline.common.types.requests import Committed, FailedModel, Quota, Request, Resume, RouteChoice, Started
 from paceline.evaluation.conversations import PromptOptions, run_conversation
-from paceline.files.prompts import Prompt
+from paceline.router.audit.reading import find_responses
 from paceline.router.http.app import http_app
 from paceline.router.metrics import RouterMetrics
 from paceline.router.tenants.auth import OPEN
@@ -16,9 +19,6 @@ from paceline.telemetry import names
 from paceline.telemetry.provider import setup
 from paceline.telemetry.registry import MetricRegistry
 from paceline.telemetry.router_spans import OtelRouterSpans
-from paceline.types.errors import NotFound, Unavailable
-from paceline.types.facts import RequestFact
-from paceline.types.requests import Committed, FailedModel, Quota, Request, Resume, RouteChoice, Started
 from paceline_client import Speculation
 
 from tests.unit.provenance.kit import run

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.types.capabilities import Capabilities
+from paceline.common.types.capabilities import Capabilities
 
 from tests.unit.provenance.kit import run
 from tests.unit.router.router_workers import ScriptedDraft

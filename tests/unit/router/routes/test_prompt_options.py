@@ -1,6 +1,6 @@
 """Prompt options and cache salts with fallbacks and budgets."""
 
-from paceline.types.capabilities import Capabilities
+from paceline.common.types.capabilities import Capabilities
 
 from tests.unit.router.routes.kit import complete, router, verifiers
 

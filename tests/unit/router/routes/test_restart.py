@@ -3,13 +3,13 @@
 import json
 
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.routes.archive import RouteArchive
 from paceline.router.routes.classifier import LinearClassifier
 from paceline.router.routes.loading import Routes
 from paceline.router.routes.schema import RoutesConfig
 from paceline.router.serve.checks import check_config
-from paceline.types.errors import InvalidRequest
 
 from tests.redis_servers import redis_client, run_command, state_server
 from tests.unit.router.routes.kit import complete, router, verifiers, write_routes

@@ -4,12 +4,12 @@ import json
 import random
 
 import pytest
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.requests import Quota, Request, Toolbox, ToolResult
 from paceline.router.routes.classifier import read_classifier
 from paceline.router.routes.loading import load_routes, read_routes_config
 from paceline.router.routes.schema import Route
 from paceline.router.routes.selection import applicable_rules, select
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import Quota, Request, Toolbox, ToolResult
 
 from tests.unit.provenance.kit import run
 from tests.unit.router.routes.kit import complete, router, verifiers, write_routes

@@ -4,11 +4,11 @@ from collections import Counter
 from contextlib import aclosing
 from dataclasses import replace
 
-from paceline.audit.reading import Search
-from paceline.audit.usage import UsageCaveats, read_usage
+from paceline.common.types.requests import Budget, Quota, Resume
+from paceline.router.audit.reading import Search
+from paceline.router.audit.usage import UsageCaveats, read_usage
 from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
-from paceline.types.requests import Budget, Quota, Resume
 
 from tests.unit.router.router_kit import ask, tokens_of
 from tests.waiting import PATIENCE_S

@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 
 import pytest
-from paceline.types.errors import Leaving, Overloaded
-from paceline.types.requests import Budget, Quota, Request, Resume, Started
+from paceline.common.types.errors import Leaving, Overloaded
+from paceline.common.types.requests import Budget, Quota, Request, Resume, Started
 from paceline_client import AsyncClient, OverloadedError
 
 from tests.unit.router.router_kit import PROMPT, ask, collect

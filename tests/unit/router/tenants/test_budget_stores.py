@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 from paceline.cli.operations.status import route_and_budget_lines
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.machine.mounts import MOUNT_TABLE
+from paceline.common.types.errors import Unavailable
+from paceline.common.types.requests import Budget, Quota
 from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.router.tenants.budgets.file_store import MERGE_INTERVAL_S, SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.storage import TenantStorage
-from paceline.runtime.machine.mounts import MOUNT_TABLE
-from paceline.types.errors import Unavailable
-from paceline.types.requests import Budget, Quota
 
 from tests.redis_servers import redis_client, run_command, state_server
 from tests.unit.router.routes.kit import complete, router, verifiers

@@ -5,12 +5,12 @@ from contextlib import AsyncExitStack
 from datetime import datetime
 
 import pytest
-from paceline.redis_client.client import RedisClient
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.types.errors import BudgetExceeded
+from paceline.common.types.requests import Budget
 from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.budgets.redis_store import RedisCounters
-from paceline.types.errors import BudgetExceeded
-from paceline.types.requests import Budget
 from paceline_client import AsyncClient, OverloadedError
 
 from tests.redis_servers import redis_client, run_command, state_server

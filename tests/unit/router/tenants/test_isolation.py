@@ -5,19 +5,19 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
 import pytest
-from paceline.config.draft import DraftConfig
-from paceline.config.router import RouterConfig
+from paceline.common.config.draft import DraftConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.rpc.server import WorkerServer
+from paceline.common.types.messages import SessionOpen
+from paceline.common.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.common.types.wire import common as wire
 from paceline.draft import assembly, service
 from paceline.draft.worker import DraftWorker
 from paceline.local.api_keys import keys_file_text
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.router.tenants.auth import load_keys
-from paceline.runtime.rpc.server import WorkerServer
 from paceline.speculation.steering import Steering, VersionOffer
 from paceline.telemetry import names
-from paceline.types.messages import SessionOpen
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.types.wire import common as wire
 from paceline_client import AsyncClient, Speculation
 
 from tests.scripted_model import Script, frontend, scripted_workers, serving

@@ -8,15 +8,15 @@ from contextlib import AsyncExitStack, aclosing
 from dataclasses import replace
 
 import pytest
-from paceline.audit.chain import list_log_files, read_log_lines
-from paceline.audit.reading import find_responses, read_responses
-from paceline.audit.shared_inputs import SHARED, WINDOW, InputPacker, InputUnpacker, SharedInput
+from paceline.common.types.errors import Overloaded
+from paceline.common.types.requests import Completed, Quota
+from paceline.router.audit.chain import list_log_files, read_log_lines
+from paceline.router.audit.reading import find_responses, read_responses
+from paceline.router.audit.shared_inputs import SHARED, WINDOW, InputPacker, InputUnpacker, SharedInput
 from paceline.router.chat.tool_plan import plan_tools
 from paceline.router.resolve import resolve
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import RateLimit
-from paceline.types.errors import Overloaded
-from paceline.types.requests import Completed, Quota
 
 from tests.unit.router.router_kit import ask, collect
 from tests.unit.router.routes.kit import WITH_FALLBACK, complete, key_of, router, verifiers

@@ -5,10 +5,10 @@ import random
 from collections import Counter, defaultdict
 
 import pytest
+from paceline.common.types.errors import Overloaded
+from paceline.common.types.requests import Budget
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.reservations import Demand, Reservations
-from paceline.types.errors import Overloaded
-from paceline.types.requests import Budget
 
 COST = {"tokens": 7, "responses": 1}
 

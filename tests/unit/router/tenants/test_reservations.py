@@ -4,11 +4,11 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from paceline.common.types.errors import Leaving, Overloaded
+from paceline.common.types.requests import Budget
 from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.reservations import LAPSE_S, Demand, Reservations
-from paceline.types.errors import Leaving, Overloaded
-from paceline.types.requests import Budget
 
 from tests.waiting import PATIENCE_S
 

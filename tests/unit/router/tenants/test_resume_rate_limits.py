@@ -5,11 +5,11 @@ from contextlib import aclosing
 from dataclasses import replace
 
 import pytest
-from paceline.audit.resumes import MAX_FREE_RESUMES
+from paceline.common.types.errors import Overloaded
+from paceline.router.audit.resumes import MAX_FREE_RESUMES
 from paceline.router.tenants.auth import Caller
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import MAX_UNPROVEN_RESUMES, RateLimit
-from paceline.types.errors import Overloaded
 from paceline_client import AsyncClient, OverloadedError, RetryPolicy
 
 from tests.redis_servers import state_server

@@ -7,12 +7,12 @@ from contextlib import AsyncExitStack, closing
 from dataclasses import replace
 
 import pytest
-from paceline.audit.resumes import RESUME_WINDOW_S, ResumeHistory
+from paceline.common.types.errors import BudgetExceeded, DeadlineExceeded, Leaving, Overloaded, StaleLease
+from paceline.common.types.requests import Resume
+from paceline.router.audit.resumes import RESUME_WINDOW_S, ResumeHistory
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.router.tenants.receipt_stores import SqliteReceipts
-from paceline.types.errors import BudgetExceeded, DeadlineExceeded, Leaving, Overloaded, StaleLease
-from paceline.types.requests import Resume
 
 from tests.redis_servers import redis_client, run_command, state_server
 from tests.unit.router.router_kit import PROMPT, ask, collect, tokens_of

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import grpc
 import pytest
-from paceline.types.errors import BudgetExceeded, StaleLease
+from paceline.common.types.errors import BudgetExceeded, StaleLease
 from paceline.v1 import generation_pb2 as generation
 from paceline_client import AsyncClient, OverloadedError
 

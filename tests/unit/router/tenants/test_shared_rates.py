@@ -6,10 +6,10 @@ from contextlib import AsyncExitStack
 from types import SimpleNamespace
 
 import pytest
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.types.errors import Overloaded
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.router.tenants.shared_rates import SharedRates
-from paceline.types.errors import Overloaded
 
 from tests.redis_servers import redis_client, run_command, state_server
 from tests.unit.router.routes.kit import complete, key_of, router, verifiers

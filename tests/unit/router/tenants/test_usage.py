@@ -10,9 +10,9 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
-from paceline.audit.chain import list_log_files, read_log_lines
-from paceline.audit.reading import read_responses
-from paceline.types.requests import Resume
+from paceline.common.types.requests import Resume
+from paceline.router.audit.chain import list_log_files, read_log_lines
+from paceline.router.audit.reading import read_responses
 
 from tests.unit.provenance.kit import run
 from tests.unit.router.router_kit import PROMPT, ask, collect, completed, tokens_of

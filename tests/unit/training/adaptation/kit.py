@@ -1,8 +1,8 @@
 """Tiny random models with real tokenizers, and answers with known text."""
 
 import torch
+from paceline.common.files.completions import CapturedCompletion
 from paceline.drafters.translation.spelling import Spelling
-from paceline.files.completions import CapturedCompletion
 from transformers import AutoConfig, AutoModelForCausalLM
 
 

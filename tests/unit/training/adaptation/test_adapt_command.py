@@ -12,20 +12,20 @@ from threading import Event
 from types import SimpleNamespace
 
 import pytest
+from paceline.common.files import completions
+from paceline.common.types.errors import InvalidRequest, Unavailable
 from paceline.engine.loader import resolver
 from paceline.engine.loader.checkpoint.adapter import read_adapter
-from paceline.files import completions
-from paceline.learner.offline.__main__ import main
-from paceline.learner.offline.budget import Budget, held_out_conversations
-from paceline.learner.offline.inputs import prepare_inputs
-from paceline.learner.offline.job import adapt
-from paceline.learner.offline.options import Options
-from paceline.learner.offline.progress import AdaptProgress
-from paceline.learner.offline.workspace import open_workspace
 from paceline.local.adapted_drafts import all_adapted, find_adapted, target_folder
 from paceline.training.adaptation.answers import bundled_conversations
 from paceline.training.adaptation.seen_prompts import read_seen
-from paceline.types.errors import InvalidRequest, Unavailable
+from paceline.training.learner.offline.__main__ import main
+from paceline.training.learner.offline.budget import Budget, held_out_conversations
+from paceline.training.learner.offline.inputs import prepare_inputs
+from paceline.training.learner.offline.job import adapt
+from paceline.training.learner.offline.options import Options
+from paceline.training.learner.offline.progress import AdaptProgress
+from paceline.training.learner.offline.workspace import open_workspace
 
 from tests.unit.drafters.translation.kit import tokenizer_files
 from tests.unit.training.adaptation.kit import write_model

@@ -3,6 +3,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.translation.spelling import Spelling
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.loader import resolver
@@ -12,7 +13,6 @@ from paceline.training.adaptation.examples import ExampleBuilder
 from paceline.training.adaptation.model import AdaptedModel
 from paceline.training.adaptation.trainer import Schedule, fine_tune
 from paceline.training.capture.conversations import Conversation
-from paceline.types.errors import InvalidRequest
 
 from tests.unit.drafters.translation.kit import tokenizer_files
 from tests.unit.training.adaptation.kit import completion, write_model

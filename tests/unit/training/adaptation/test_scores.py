@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 import torch
-from paceline.learner.offline.outcome import Baseline, Outcome
 from paceline.training.adaptation.evaluation import Prediction, TemperatureFit, score
 from paceline.training.adaptation.examples import ExampleBuilder
 from paceline.training.adaptation.scores import Score
+from paceline.training.learner.offline.outcome import Baseline, Outcome
 from scipy import stats
 
 from tests.unit.drafters.translation.kit import tokenizer_files

@@ -19,8 +19,8 @@ from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.layers import Attend
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.layers.linear import DraftHead, DraftLogits, exact_head
+from paceline.engine.sampling.sampler import Row
 from paceline.engine.transfer import upload
-from paceline.sampling.sampler import Row
 
 EagleStep = Callable[[int, Tensor, Sequence[int]], DraftLogits]
 """Computes and caches one row per active session. It has the arguments of ``DraftSteps.logits``."""

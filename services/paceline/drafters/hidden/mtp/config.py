@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.hidden.base_config import get_field
 from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, stored_tensor_names
 from paceline.engine.loader.checkpoint.model_types import PREDICTION_HEAD, may_have_prediction_head
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import InvalidRequest
 
 MTP = "mtp"
 DRAFT_TOKENS = 5  # at most; one layer drafts them all, so acceptance falls quickly

@@ -25,8 +25,8 @@ from paceline.engine.loader.checkpoint.model_types import PREDICTION_HEAD
 from paceline.engine.loader.checkpoint.weights import Weights, require_exact_weights
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.probe import GREEDY
+from paceline.engine.sampling.sampler import Row
 from paceline.engine.torch_engine import TorchEngine
-from paceline.sampling.sampler import Row
 
 _CHECKED_TOKENS = 1024  # the engine needs logits only to check itself at start-up
 _MAX_FUSED_ROWS = 64  # with more, the general step's overhead does not matter

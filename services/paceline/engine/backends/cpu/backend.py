@@ -31,7 +31,7 @@ from paceline.engine.layers.activations import Activation
 from paceline.engine.layers.linear import LinearOptions, Linears, MakeLinear, has_block_weights, inputs_divisible
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
 from paceline.engine.probe import ModelTrace
-from paceline.sampling.sampler import FastSampler
+from paceline.engine.sampling.sampler import FastSampler
 
 
 def create(dtype: torch.dtype, device: torch.device, numerics: str) -> KernelBackend | FallbackReason:

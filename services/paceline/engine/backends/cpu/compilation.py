@@ -10,11 +10,11 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from paceline.common.runtime.programs.reminders import Reminders
+from paceline.common.types.errors import Unavailable
 from paceline.engine.backends.cpu.variants import KERNELS_ENV, Variant, runnable
 from paceline.engine.hardware import processor
 from paceline.engine.loader import cache_folder, subprocesses
-from paceline.runtime.programs.reminders import Reminders
-from paceline.types.errors import Unavailable
 
 _LIBRARY = "kernels.so"
 _MAX_SILENCE_S = 10.0

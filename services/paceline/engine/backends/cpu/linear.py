@@ -6,6 +6,7 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.engine.backends.cpu.native import Kernels, LinearArguments
 from paceline.engine.backends.cpu.packing import PANEL, PackedLayout, arena
 from paceline.engine.backends.cpu.shortlist import shortlisted_logits
@@ -14,7 +15,6 @@ from paceline.engine.layers.block_formats import BlockFormat
 from paceline.engine.layers.linear import DraftHead, Linear, PackedCache
 from paceline.engine.layers.matrix import Matrix, StoredMatrix
 from paceline.engine.layers.quantisation import WeightFormat, round_activations
-from paceline.types.errors import Described, InvalidRequest
 
 _CHECK_ROWS = 5  # a full register tile and a remainder
 _CHECK_TOLERANCE = 2**-7  # of an output; one rounding to bfloat16 is half of that

@@ -17,6 +17,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from paceline.common.runtime.programs.command import log_line
+from paceline.common.runtime.programs.process import NOTE
+from paceline.common.types.errors import InvalidRequest, Unavailable
 from paceline.engine.backends.cpu import amx, openmp
 from paceline.engine.backends.cpu.compilation import compiled_library, permitted_variants
 from paceline.engine.backends.cpu.team import ThreadTeam
@@ -24,9 +27,6 @@ from paceline.engine.backends.cpu.variants import AMX, KERNELS_ENV, NATIVE, PORT
 from paceline.engine.backends.interface import AUTO, FallbackReason, torch_matmuls_requested
 from paceline.engine.hardware import processor
 from paceline.engine.layers.activations import Activation
-from paceline.runtime.programs.command import log_line
-from paceline.runtime.programs.process import NOTE
-from paceline.types.errors import InvalidRequest, Unavailable
 
 _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
 MAX_KEY_DIM = 1024  # size of the kernels' buffer for one rotated key

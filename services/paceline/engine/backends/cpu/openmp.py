@@ -5,7 +5,7 @@ from pathlib import Path
 
 import torch
 
-from paceline.types.errors import Unavailable
+from paceline.common.types.errors import Unavailable
 
 
 def shared_runtime() -> Path:

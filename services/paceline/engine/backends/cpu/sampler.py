@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from paceline.engine.backends.cpu.native import Kernels
-from paceline.sampling.sampler import Row, require_finite
+from paceline.engine.sampling.sampler import Row, require_finite
 
 LOW_32_BITS = 0xFFFFFFFF
 _NOT_FINITE = -1  # the kernel's result for a row with non-finite logits

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from paceline.common.types.params import SamplingParams
 from paceline.engine.backends.cpu.native import Kernels, LinearArguments
 from paceline.engine.backends.cpu.sampler import row_arguments
 from paceline.engine.backends.cpu.sketch import MAX_ROWS, Sketch
 from paceline.engine.layers.linear import DraftLogits
-from paceline.sampling.sampler import Row
-from paceline.types.params import SamplingParams
+from paceline.engine.sampling.sampler import Row
 
 _WITHOUT_NOISE = Row(SamplingParams(temperature=0.0), 0)
 

@@ -15,7 +15,7 @@ from paceline.engine.layers.activations import Activation
 from paceline.engine.layers.attention import AttentionBackend
 from paceline.engine.layers.linear import LinearOptions, Linears
 from paceline.engine.layers.projection import rms_norm
-from paceline.sampling.sampler import FastSampler
+from paceline.engine.sampling.sampler import FastSampler
 
 
 class TorchBackend:

@@ -10,10 +10,10 @@ from typing import Literal
 
 from pydantic import Field
 
-from paceline.config.base import VersionedConfig
-from paceline.config.loading import parse
+from paceline.common.config.base import VersionedConfig
+from paceline.common.config.loading import parse
+from paceline.common.types.errors import InvalidRequest, reason_of
 from paceline.engine.loader.checkpoint.model_files import CONFIG, SAFETENSORS, read_json
-from paceline.types.errors import InvalidRequest, reason_of
 
 UP, DOWN = ".up", ".down"
 DRAFT_TOKENS = 4  # per round, for the accepted length that an adapter records

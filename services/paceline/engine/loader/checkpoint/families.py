@@ -4,8 +4,8 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader.checkpoint.model_types import PREDICTION_HEAD, may_have_prediction_head
-from paceline.types.errors import InvalidRequest
 
 _VISION = re.compile(r"(model\.)?(vision_tower|multi_modal_projector|visual)\.")
 _VISION_AND_AUDIO = re.compile(r"(model\.)?((vision|audio)_tower|embed_(vision|audio)|vision_embedder)\.")

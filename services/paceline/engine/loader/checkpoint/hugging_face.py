@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported, quoted
 from paceline.engine.layers.experts import expert_shapes, fused_experts, split_experts
 from paceline.engine.layers.recurrent import tile_value_heads
 from paceline.engine.loader.checkpoint import families
@@ -22,7 +23,6 @@ from paceline.engine.loader.checkpoint.weights import (
     is_dropped_layer,
     require_exact_weights,
 )
-from paceline.types.errors import Described, InvalidRequest, Unsupported, quoted
 
 _EXPERT = re.compile(r"\.experts\.\d+\.")
 _SHARED_WITH_HEAD = ("embed_tokens.weight", "lm_head.weight")

@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported, reason_of
 from paceline.engine.loader.checkpoint.weight_links import has_links, read_links
-from paceline.types.errors import Described, InvalidRequest, Unsupported, reason_of
 
 CONFIG = "config.json"
 GENERATION = "generation_config.json"

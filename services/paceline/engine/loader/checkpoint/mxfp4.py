@@ -10,10 +10,10 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from paceline.common.types.errors import Described, InvalidRequest
 from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.layers.matrix import StoredMatrix
 from paceline.engine.loader.checkpoint.weights import Weights
-from paceline.types.errors import Described, InvalidRequest
 
 _FORMAT = FORMATS["MXFP4"]
 _PARTS = {"gate_up_proj": ("gate_proj", "up_proj"), "down_proj": ("down_proj",)}  # whose rows alternate

@@ -13,7 +13,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from paceline.types.errors import InvalidRequest, reason_of
+from paceline.common.types.errors import InvalidRequest, reason_of
 
 LINKS = "weights.links"  # JSON, but not by its name, so that it is never downloaded or copied as metadata
 OWN_TENSORS = "weights.converted"

@@ -19,11 +19,11 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
+from paceline.common.types.errors import Described, InvalidRequest, PacelineError, Unsupported, kind_of, reason_of
 from paceline.engine.layers.block_formats import GGUF_FORMATS, BlockFormat
 from paceline.engine.layers.matrix import StoredMatrix
 from paceline.engine.loader.checkpoint.model_files import BLOCK_FORMATS, CONFIG, read_json, weight_files
 from paceline.engine.loader.checkpoint.weight_links import has_links, read_links
-from paceline.types.errors import Described, InvalidRequest, PacelineError, Unsupported, kind_of, reason_of
 
 _FLOATS = {"BF16": torch.bfloat16, "F16": torch.float16, "F32": torch.float32, "F64": torch.float64}
 _OTHERS = {  # masks, position ids and similar buffers

@@ -4,10 +4,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest, reason_of
+from paceline.common.types.params import SamplingParams
 from paceline.engine.loader import ollama
 from paceline.engine.loader.checkpoint.model_files import read_json
-from paceline.types.errors import InvalidRequest, reason_of
-from paceline.types.params import SamplingParams
 
 DEFAULTS = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}  # DefaultOptions in Ollama's api/types.go
 

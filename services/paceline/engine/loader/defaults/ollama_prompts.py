@@ -4,11 +4,11 @@ import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from paceline.common.types.errors import InvalidRequest, reason_of
 from paceline.engine.loader import ollama
 from paceline.text.adaptation.opening import Opening
 from paceline.text.chat import ChatTemplate
 from paceline.text.tokenizer_config import DEFAULT_TEMPLATE, TEMPLATE_FILE, TEMPLATE_FOLDER, chat_templates
-from paceline.types.errors import InvalidRequest, reason_of
 
 _Messages = list[dict[str, str]]
 _Warn = Callable[[str], None]

@@ -1,11 +1,11 @@
 """Reads which tokens a model must not generate."""
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.params import SuppressedTokens
 from paceline.engine.loader.checkpoint.model_files import CONFIG, GENERATION, read_json
 from paceline.engine.loader.defaults.gguf_metadata import small_metadata
 from paceline.engine.loader.gguf.vocabulary import SUPPRESS_TOKENS
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SuppressedTokens
 
 
 def suppressed_tokens(model: LocalModel) -> SuppressedTokens:

@@ -3,10 +3,10 @@
 import os
 from pathlib import Path
 
-from paceline.files.text import display_name, invalid_unicode, open_text
+from paceline.common.files.text import display_name, invalid_unicode, open_text
+from paceline.common.types.errors import InvalidRequest, reason_of
 from paceline.text.templates import CompiledTemplate
 from paceline.text.tokenizer_config import CONFIG_FILE, DEFAULT_TEMPLATE, chat_templates
-from paceline.types.errors import InvalidRequest, reason_of
 
 _MAX_TEMPLATE_BYTES = 4 << 20  # a tokenizer_config.json also lists the added tokens
 _USE_JINJA = "use a Jinja template such as transformers reads, not one of Ollama's Go templates"

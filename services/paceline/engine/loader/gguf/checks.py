@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported
 from paceline.engine.loader.checkpoint.model_files import BLOCK_FORMATS, CONFIG, FROM_GGUF, MIXED_ARCHITECTURES
 from paceline.engine.loader.gguf.header import Header, read_header
 from paceline.engine.loader.gguf.ollama import translate
@@ -11,7 +12,6 @@ from paceline.engine.loader.gguf.origin import naming_an_equivalent
 from paceline.engine.loader.gguf.settings import USE_SAFETENSORS, build_config, read_chat_templates, read_sampling
 from paceline.engine.loader.gguf.vocabulary import read_vocabulary
 from paceline.text.tokenizer_config import CONFIG_FILE
-from paceline.types.errors import Described, InvalidRequest, Unsupported
 
 _EMBEDDING = "token_embd.weight"
 _OUTSIDE_LAYERS = {"token_embd", "position_embd", "output_norm", "token_embd_norm", "output", "rope_freqs"}

@@ -6,9 +6,9 @@ import re
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader.checkpoint.model_files import GGUF_SHARD
 from paceline.engine.loader.gguf.header import MAGIC, Metadata, read_header
-from paceline.types.errors import InvalidRequest
 
 _SUFFIX = ".gguf"
 # Without a tag: the usual choice, its nearest equivalents, larger types, then smaller ones, and unquantised files last.

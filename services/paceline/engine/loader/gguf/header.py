@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported, quoted, reason_of
 from paceline.engine.loader.gguf.origin import naming_an_equivalent
-from paceline.types.errors import Described, InvalidRequest, Unsupported, quoted, reason_of
 
 Metadata = Mapping[str, Any]
 

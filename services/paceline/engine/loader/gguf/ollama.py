@@ -10,11 +10,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest, Unsupported, quoted
 from paceline.engine.loader.gguf.header import Header
 from paceline.engine.loader.gguf.origin import is_from_ollama
 from paceline.engine.loader.gguf.settings import TOKENIZER, Settings
 from paceline.engine.loader.gguf.vocabulary import TokenType
-from paceline.types.errors import InvalidRequest, Unsupported, quoted
 
 _ARCHITECTURE = "general.architecture"
 _PRE_TOKENIZER = f"{TOKENIZER}pre"

@@ -16,12 +16,12 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, GgufConfig
 from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
+from paceline.common.types.errors import Unsupported
 from paceline.engine.loader.checkpoint.model_files import MIXED_ARCHITECTURES
 from paceline.engine.loader.checkpoint.weights import as_invalid_request, empty_model, require_exact_weights
 from paceline.engine.loader.gguf.header import Header, TensorEntry, read_header
 from paceline.engine.loader.gguf.ollama import translate
 from paceline.engine.loader.gguf.settings import USE_SAFETENSORS, build_config
-from paceline.types.errors import Unsupported
 
 FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}  # others are dequantised to bfloat16
 _HEAD = "output.weight"

@@ -9,10 +9,10 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.params import SamplingParams
 from paceline.engine.loader.checkpoint.model_files import GGUF_ARCHITECTURES
 from paceline.text.tokenizer_config import DEFAULT_TEMPLATE
-from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.params import SamplingParams
 
 _IGNORED = {"rope.scaling.finetuned", "tensor_data_layout"}
 TOKENIZER = "tokenizer.ggml."

@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.engine.loader.gguf.header import Metadata
 from paceline.engine.loader.gguf.pre_tokenizers import PRE_TOKENIZERS, PreTokenizer
 from paceline.engine.loader.gguf.settings import TOKENIZER, USE_SAFETENSORS, Settings
-from paceline.types.errors import InvalidRequest
 
 
 class TokenType(IntEnum):

@@ -10,10 +10,10 @@ from typing import Any
 
 import huggingface_hub as hf  # imports its submodules on first use
 
+from paceline.common.runtime.http.client import create_client
+from paceline.common.runtime.network_settings import BrokenSetting, settings_hint
+from paceline.common.types.errors import Unavailable
 from paceline.engine.loader.hub.ids import HubId
-from paceline.runtime.http.client import create_client
-from paceline.runtime.network_settings import BrokenSetting, settings_hint
-from paceline.types.errors import Unavailable
 
 TIMEOUT_S = 30.0
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import huggingface_hub as hf  # imports its submodules on first use
 
+from paceline.common.types.errors import Described, InvalidRequest, Unavailable
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.loader.checkpoint import model_files
 from paceline.engine.loader.gguf import checks as gguf_checks
@@ -23,7 +24,6 @@ from paceline.engine.loader.hub import headers as hub_headers
 from paceline.engine.loader.hub.client import TIMEOUT_S, Unreachable, connected
 from paceline.engine.loader.hub.ids import HubId
 from paceline.engine.loader.hub.progress import HubProgress
-from paceline.types.errors import Described, InvalidRequest, Unavailable
 
 Progress = Callable[[str], None]
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import huggingface_hub as hf  # imports its submodules on first use
 
+from paceline.common.types.errors import Unavailable
 from paceline.engine.loader.gguf.header import Header, join_shards, parse_prefix
 from paceline.engine.loader.hub.client import connected
 from paceline.engine.loader.hub.ids import HubId
-from paceline.types.errors import Unavailable
 
 # A header does not state its length. It takes up to 16 MiB with a vocabulary, and a few KiB in later shards.
 _PREFIX_BYTES = (1 << 18, 1 << 23, 1 << 24, 1 << 26)

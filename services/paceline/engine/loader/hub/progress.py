@@ -4,8 +4,8 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from paceline.common.runtime.programs.reminders import MAX_SILENCE_S, Reminders
 from paceline.engine.kv_cache.capacity import format_bytes
-from paceline.runtime.programs.reminders import MAX_SILENCE_S, Reminders
 
 
 class HubProgress(Reminders):

@@ -8,12 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from paceline.common.files.paths import expand_path
+from paceline.common.types.errors import InvalidRequest, quoted
 from paceline.engine.loader import cache_folder, names, resolver
 from paceline.engine.loader.gguf import files as gguf_files
 from paceline.engine.loader.hub.ids import HubId
 from paceline.engine.loader.storage import irreplaceable, packed_file, reference_files
-from paceline.files.paths import expand_path
-from paceline.types.errors import InvalidRequest, quoted
 
 # Any other folder among the models is the user's.
 _OWN_FOLDER = re.compile(r"(demo|drafter|merged|pickled|gguf(-links|-blocks|-blocks-0\.3)?)-[0-9a-f]{12,}")

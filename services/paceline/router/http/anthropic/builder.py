@@ -6,18 +6,18 @@ from typing import Any
 
 from starlette.responses import Response
 
+from paceline.common.runtime.http.errors import Json, dump, error_body, error_headers, http_status
+from paceline.common.runtime.strict_json import parse_json
+from paceline.common.types.chat import ParsedCall, ParsedReasoning, ParsedText
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.messages import Finish, FinishReason
+from paceline.common.types.requests import Chunk, Completed, Started, StreamEvent, ToolCall
+from paceline.common.types.response_ids import MESSAGE_PREFIX
 from paceline.router.headers import REQUEST_ID_HEADER
 from paceline.router.http.anthropic.signatures import sign
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.text_event import NUMBER, TEXT, TextEvent
 from paceline.router.validation import UNKNOWN_PARAMETER
-from paceline.runtime.http.errors import Json, dump, error_body, error_headers, http_status
-from paceline.runtime.strict_json import parse_json
-from paceline.types.chat import ParsedCall, ParsedReasoning, ParsedText
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import Finish, FinishReason
-from paceline.types.requests import Chunk, Completed, Started, StreamEvent, ToolCall
-from paceline.types.response_ids import MESSAGE_PREFIX
 
 _ERROR_TYPES = {
     400: "invalid_request_error",

@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 from pydantic import Field
 
+from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.router.chat.messages import refuse_chat_fields
 from paceline.router.http.anthropic.signatures import omitted_thinking
 from paceline.router.http.anthropic.tools import SUPPORTED_TYPES, TOOL_CHANGES, Located, add_tools
@@ -18,7 +19,6 @@ from paceline.router.http.validation import StrictBody, validate
 from paceline.router.validation import check_count, missing, parse_text
 from paceline.text.media import medium_of
 from paceline.text.reasoning import THINKING_SWITCHES
-from paceline.types.errors import InvalidRequest, Unsupported
 
 NEUTRAL: NeutralValues = {
     "compaction": (None,),

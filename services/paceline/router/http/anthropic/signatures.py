@@ -3,7 +3,7 @@
 import base64
 import hashlib
 
-from paceline.types.errors import InvalidRequest
+from paceline.common.types.errors import InvalidRequest
 
 _CARRIES_TEXT = "paceline0001"  # itself valid base64, since some clients decode signatures
 

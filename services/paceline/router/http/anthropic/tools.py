@@ -4,11 +4,11 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.chat.tools import IGNORED_TOOL_FIELDS
 from paceline.router.http.tool_list import ToolList
 from paceline.router.http.unknown_fields import FieldFilter
 from paceline.router.validation import parse_text, require_shallow
-from paceline.types.errors import InvalidRequest
 
 SUPPORTED_TYPES = frozenset({"custom"})
 TOOL_CHANGES = ("tool_addition", "tool_removal")  # not a set, because the value looked up may be unhashable

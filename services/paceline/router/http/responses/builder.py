@@ -3,13 +3,13 @@
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from paceline.common.runtime.http.errors import error_body
+from paceline.common.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
+from paceline.common.types.requests import Chunk, Completed, StreamEvent
+from paceline.common.types.response_ids import CHAT_PREFIX, CONTINUATION_SUFFIX, RESPONSE_PREFIX
 from paceline.router.http.completions import CompletionBuilder
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.text_event import NUMBER, TEXT, TextEvent
-from paceline.runtime.http.errors import error_body
-from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
-from paceline.types.requests import Chunk, Completed, StreamEvent
-from paceline.types.response_ids import CHAT_PREFIX, CONTINUATION_SUFFIX, RESPONSE_PREFIX
 
 Keep = Callable[[Mapping[str, Any]], Awaitable[bool]]  # stores a response, or adds a warning and returns False
 

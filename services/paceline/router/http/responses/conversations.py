@@ -12,7 +12,10 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.threads.offload import offload
+from paceline.common.types.errors import Described, InvalidRequest, NotFound, Unavailable, quoted
+from paceline.common.types.response_ids import response_id_of_item
 from paceline.router.http.body import MAX_BODY_BYTES, MAX_BODY_BYTES_WITH_MEDIA
 from paceline.router.http.idempotency import answer_name
 from paceline.router.http.responses.former import FormerResponses
@@ -23,9 +26,6 @@ from paceline.router.http.storage.store import ALL_LINKS, entry_name
 from paceline.router.request_warnings import Warnings
 from paceline.router.tenants.auth import Caller
 from paceline.router.validation import check_count
-from paceline.runtime.threads.offload import offload
-from paceline.types.errors import Described, InvalidRequest, NotFound, Unavailable, quoted
-from paceline.types.response_ids import response_id_of_item
 
 ENDING_WAIT_S = 30.0  # how long the end of a response waits for its write; a restart of Redis takes less
 _MAX_SHARE = 4  # one conversation may take this fraction of its tenant's limit

@@ -5,7 +5,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from paceline.config.router import UnknownFields
+from paceline.common.config.router import UnknownFields
+from paceline.common.runtime.threads.offload import offload
+from paceline.common.types.response_ids import RESPONSE_PREFIX
 from paceline.router.http.completions import CompletionBuilder
 from paceline.router.http.endpoints import Endpoint, MakeOutput, Output, ReadBody
 from paceline.router.http.requests import ParsedRequest
@@ -13,8 +15,6 @@ from paceline.router.http.responses.builder import ResponseBuilder
 from paceline.router.http.responses.conversations import Conversations, Recalled, has_references
 from paceline.router.http.responses.request import parse_response
 from paceline.router.tenants.auth import Caller
-from paceline.runtime.threads.offload import offload
-from paceline.types.response_ids import RESPONSE_PREFIX
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,12 +9,12 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
-from paceline.config.router import RouterConfig
-from paceline.redis_client.client import Command, RedisClient
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.client import Command, RedisClient
+from paceline.common.runtime.threads.offload import offload
+from paceline.common.types.errors import Unavailable
 from paceline.router.http.storage.service import REDIS_BUDGET_S
 from paceline.router.shared_state import CARRY_OVER, former_redis_url
-from paceline.runtime.threads.offload import offload
-from paceline.types.errors import Unavailable
 
 _PARTS = ("output", "rest")
 

@@ -4,9 +4,9 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.response_ids import response_id_of_item
 from paceline.router.validation import check_count, missing
-from paceline.types.errors import InvalidRequest
-from paceline.types.response_ids import response_id_of_item
 
 Item = Mapping[str, Any]
 Located = dict[str, Item]  # items by their paths

@@ -4,8 +4,8 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest
 from paceline.router.http.responses.history import Item
-from paceline.types.errors import InvalidRequest
 
 DEFAULT_LIMIT, MAX_LIMIT = 20, 100
 _DIGEST_CHARS = 16

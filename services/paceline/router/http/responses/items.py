@@ -4,6 +4,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from paceline.common.types.errors import InvalidRequest, Unsupported
+from paceline.common.types.response_ids import is_continuation
 from paceline.router.chat.custom_tools import arguments_of
 from paceline.router.chat.media import TEXT_PARTS, Media
 from paceline.router.chat.messages import parse_content, parse_reasoning, refuse_chat_fields
@@ -12,8 +14,6 @@ from paceline.router.http.responses.tools import ResponseTools
 from paceline.router.http.translation import Translation
 from paceline.router.validation import check_count
 from paceline.text.media import medium_of
-from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.response_ids import is_continuation
 
 _CALLS = ("function_call", "custom_tool_call")
 _OUTPUTS = ("function_call_output", "custom_tool_call_output")

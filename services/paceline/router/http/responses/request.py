@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
 
+from paceline.common.types.chat import ReasoningEffort
 from paceline.router.http.fields import NeutralValues, drop_neutral_fields
 from paceline.router.http.requests import CHAT_FIELDS, ParsedRequest
 from paceline.router.http.responses.history import locate_items
@@ -12,7 +13,6 @@ from paceline.router.http.responses.tools import SUPPORTED_TYPES, ResponseTools
 from paceline.router.http.translation import OUTPUT_FIELDS, Translation
 from paceline.router.http.unknown_fields import FieldFilter
 from paceline.router.http.validation import StrictBody, validate
-from paceline.types.chat import ReasoningEffort
 
 NEUTRAL: NeutralValues = {
     "access_programs": (None,),

@@ -5,13 +5,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from paceline.common.types.errors import Described, InvalidRequest, Unsupported, quoted
 from paceline.router.chat.tools import IGNORED_TOOL_FIELDS, parse_name
 from paceline.router.http.chat_tools import TOOL_TYPES
 from paceline.router.http.tool_list import ToolList, refuse_hosted
 from paceline.router.http.unknown_fields import FieldFilter
 from paceline.router.validation import MAX_ITEMS, check_count, parse_text
 from paceline.text.tools.scanner import MAX_NAME_CHARS
-from paceline.types.errors import Described, InvalidRequest, Unsupported, quoted
 
 SUPPORTED_TYPES = frozenset({*TOOL_TYPES, "namespace"})
 _COMMON_FIELDS = {"type", "name", "description", "async"} | IGNORED_TOOL_FIELDS

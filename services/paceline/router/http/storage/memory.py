@@ -5,6 +5,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from paceline.common.types.errors import Unavailable
 from paceline.router.http.storage.store import (
     ADMISSION_SHARE,
     ALLOCATOR_FACTOR,
@@ -17,7 +18,6 @@ from paceline.router.http.storage.store import (
     encode_node,
     links_of,
 )
-from paceline.types.errors import Unavailable
 
 _SWEEP_BATCH = 128
 

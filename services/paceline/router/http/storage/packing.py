@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from compression import zstd
 from typing import Any
 
+from paceline.common.runtime.http.large_json import dump_pieces
 from paceline.router.http.storage.store import ALL_LINKS, KEY_BYTES, data_of, encode_node, links_of
-from paceline.runtime.http.large_json import dump_pieces
 
 MIN_SHARED_CHARS = 384  # a shorter string takes less than a node's overhead
 MEAN_BRANCHES = 8

@@ -5,10 +5,10 @@ from importlib.resources import files
 from itertools import chain
 from typing import Any
 
-from paceline.redis_client.client import RedisClient
+from paceline.common.redis_client.client import RedisClient
+from paceline.common.types.errors import Unavailable
 from paceline.router.http.storage import store
 from paceline.router.http.storage.store import Found, Space, data_of, encode_node, entry_name
-from paceline.types.errors import Unavailable
 
 MAXMEMORY_SHARE = 0.85  # the rest is left to budgets, rate limits, receipts and the server's buffers
 _FULL = -1  # a reply

@@ -8,14 +8,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from paceline.config.router import RouterConfig
+from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.threads.offload import INLINE_BYTES, offload
+from paceline.common.types.errors import Overloaded, Unavailable
 from paceline.router.http.storage.memory import MemoryStore
 from paceline.router.http.storage.packing import Packed
 from paceline.router.http.storage.redis import RedisStore
 from paceline.router.http.storage.store import Space, Store
 from paceline.router.state_server import state_client
-from paceline.runtime.threads.offload import INLINE_BYTES, offload
-from paceline.types.errors import Overloaded, Unavailable
 
 log = logging.getLogger(__name__)
 

@@ -10,6 +10,18 @@ one deadline in total.
 
 from collections import defaultdict
 
+from paceline.common.types.messages import (
+    HEAD,
+    NGRAM,
+    STILL_HELD,
+    DraftResult,
+    DraftTask,
+    Proposal,
+    Resync,
+    TokenSource,
+)
+from paceline.common.types.requests import Committed
+from paceline.common.types.workers import DrafterInfo
 from paceline.router.rounds.drafts.placement import DraftPlacement
 from paceline.router.rounds.drafts.requests import cancel_ahead, request_ahead, request_drafts, usable_proposal
 from paceline.router.rounds.drafts.usable_modes import mode_choice
@@ -21,18 +33,6 @@ from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.calibration import RunningCalibration
 from paceline.speculation.controller import Mode, ModeController
 from paceline.speculation.steering import LOOKUP_MODELS
-from paceline.types.messages import (
-    HEAD,
-    NGRAM,
-    STILL_HELD,
-    DraftResult,
-    DraftTask,
-    Proposal,
-    Resync,
-    TokenSource,
-)
-from paceline.types.requests import Committed
-from paceline.types.workers import DrafterInfo
 
 _OWN_DRAFTERS = HEAD, NGRAM
 _PLAIN = Mode.PLAIN  # looking up an enum's member costs as much as a call

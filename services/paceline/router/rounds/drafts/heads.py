@@ -12,11 +12,11 @@ Without a K or a named drafter, the verifier also continues the head's drafts wi
 from dataclasses import replace
 from typing import NamedTuple
 
+from paceline.common.types.messages import HEAD, NGRAM
+from paceline.common.types.params import SpeculationMode
+from paceline.common.types.workers import AUTO, VerifierInfo
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.steering import Scope, Steering
-from paceline.types.messages import HEAD, NGRAM
-from paceline.types.params import SpeculationMode
-from paceline.types.workers import AUTO, VerifierInfo
 
 
 class DraftSources(NamedTuple):

@@ -5,6 +5,10 @@ Sessions leave a draining draft worker immediately, and a round that was waiting
 
 from collections import defaultdict
 
+from paceline.common.types.capabilities import VLLM
+from paceline.common.types.messages import HEAD
+from paceline.common.types.moving_average import Ema
+from paceline.common.types.workers import DrafterInfo, DraftInfo, HeadInfo, Side, versioned
 from paceline.router.rounds.drafts.heads import DraftSources, draft_sources
 from paceline.router.rounds.drafts.prefill import defers_prefill
 from paceline.router.rounds.drafts.relay import Relay
@@ -15,10 +19,6 @@ from paceline.router.rounds.workers.table import KnownDraftWorker
 from paceline.speculation.head import shared_acceptance
 from paceline.speculation.request_pricing import DrafterStats
 from paceline.speculation.steering import ANY, DraftLimits, Scope, Steering
-from paceline.types.capabilities import VLLM
-from paceline.types.messages import HEAD
-from paceline.types.moving_average import Ema
-from paceline.types.workers import DrafterInfo, DraftInfo, HeadInfo, Side, versioned
 
 DEFERRED_TOKENS_PER_SESSION = 4  # for each other one in the step
 MAX_DEFERRED_TOKENS = 32  # at a time, since the load and the guardrails may change

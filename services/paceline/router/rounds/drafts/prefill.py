@@ -7,6 +7,8 @@ left to prefill, and the next round waits for the model.
 A request with a fixed K needs drafts from its first round on, so its prefill is never deferred.
 """
 
+from paceline.common.types.messages import VerifierLoad
+from paceline.common.types.workers import DrafterInfo
 from paceline.router.rounds.drafts.usable_modes import mode_choice
 from paceline.router.rounds.sessions.lease import Lease
 from paceline.router.rounds.sessions.session import Session
@@ -14,8 +16,6 @@ from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.router.rounds.workers.table import Workers
 from paceline.speculation.controller import Mode
-from paceline.types.messages import VerifierLoad
-from paceline.types.workers import DrafterInfo
 
 SOLO_WAIT_DEADLINES = 4.0  # draft deadlines that a round may wait for a prefill if it delays no other request; else 1
 MAX_UNSYNCED_TOKENS = 16  # after more tokens without a draft request, the model may have to catch up

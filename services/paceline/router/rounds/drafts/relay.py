@@ -7,11 +7,11 @@ only a few such sessions in each step anyway, and a verifier that continues its 
 from collections import defaultdict
 from collections.abc import Sequence
 
+from paceline.common.types.draft_tree import Commits, DraftTree, Trees, TreeUpdate
+from paceline.common.types.messages import StepReport, Verdict, VerifyResult
 from paceline.router.rounds.sessions.lease import Lease
 from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.shared_state import RoundsState
-from paceline.types.draft_tree import Commits, DraftTree, Trees, TreeUpdate
-from paceline.types.messages import StepReport, Verdict, VerifyResult
 
 MAX_HELD_STEPS = 8
 SESSIONS_PER_HELD_STEP = 16  # without a head

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from paceline.common.types.messages import EMPTY_PROPOSAL, DraftTask, Proposal, VerifierLoad
 from paceline.router.rounds.drafts.prefill import verifier_load
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.sessions.lease import Lease
@@ -9,7 +10,6 @@ from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.router.rounds.workers.table import KnownDraftWorker, Workers
 from paceline.speculation.pricing import FREE, Prices
-from paceline.types.messages import EMPTY_PROPOSAL, DraftTask, Proposal, VerifierLoad
 
 DRAFT_BUDGET_FRACTION = 0.8  # of the draft deadline, so that a drafter using its whole budget is still on time
 RENEW_AHEAD_S = 0.5  # a renewal updates the prices, checks the worker's text, and shows that the worker is alive

@@ -1,12 +1,12 @@
 """Which modes a session can use. The sessions of a verifier with the same drafter and modes choose together."""
 
+from paceline.common.types.messages import PREDICTION
+from paceline.common.types.workers import DrafterInfo
 from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.shared_state import RoundsState
 from paceline.speculation.controller import Mode
 from paceline.speculation.mode_choice import ModeChoice
 from paceline.speculation.steering import LOOKUP_MODELS
-from paceline.types.messages import PREDICTION
-from paceline.types.workers import DrafterInfo
 
 
 def mode_choice(session: Session, draft_worker: str, drafter: DrafterInfo, state: RoundsState) -> ModeChoice:

@@ -1,7 +1,7 @@
 """A session's failed attempts to run on a worker, which decide where and when it is tried next."""
 
-from paceline.types.errors import PacelineError
-from paceline.types.workers import Side
+from paceline.common.types.errors import PacelineError
+from paceline.common.types.workers import Side
 
 
 class Attempts:

@@ -5,13 +5,13 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from paceline.common.types.draft_tree import MAX_PATH_TOKENS, Trees, first_path
+from paceline.common.types.facts import LateDraftScore
+from paceline.common.types.messages import EMPTY_PROPOSAL, Proposal, Proposer, Verdict
 from paceline.router.rounds.sessions.lease import Lease
 from paceline.router.rounds.sessions.pending_draft import PendingDraft
 from paceline.speculation.controller import Mode
 from paceline.speculation.mode_choice import ModeChoice
-from paceline.types.draft_tree import MAX_PATH_TOKENS, Trees, first_path
-from paceline.types.facts import LateDraftScore
-from paceline.types.messages import EMPTY_PROPOSAL, Proposal, Proposer, Verdict
 
 COPYING_ROUNDS = 4  # for which a session counts as copying, at its start and after a round with drafts from a tree
 MAX_TREE_ORIGINS = 256  # reached only if the draft lease changes this often while a verdict is on its way

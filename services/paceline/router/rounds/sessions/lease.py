@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass
 
+from paceline.common.types.features import Feed
+from paceline.common.types.workers import DrafterInfo
 from paceline.speculation.steering import UNLIMITED, DraftLimits
-from paceline.types.features import Feed
-from paceline.types.workers import DrafterInfo
 
 
 @dataclass(slots=True)

@@ -1,12 +1,12 @@
 """A request's outstanding call to its draft worker.
 
 After a missed deadline, rounds still request drafts but do not wait until a reply is on time again. A worker that is
-slow for all requests is handled by its circuit breaker (``runtime.rpc.breaker``).
+slow for all requests is handled by its circuit breaker (``common.runtime.rpc.breaker``).
 """
 
 import math
 
-from paceline.types.messages import Fence
+from paceline.common.types.messages import Fence
 
 SILENCE_S = 1.0  # beyond a deadline; a slow reply costs nothing if no round waits for it, so only silence counts
 

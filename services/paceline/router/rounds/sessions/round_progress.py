@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from paceline.types.messages import Timing
-from paceline.types.requests import Waits
+from paceline.common.types.messages import Timing
+from paceline.common.types.requests import Waits
 
 
 @dataclass(slots=True)

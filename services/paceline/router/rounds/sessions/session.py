@@ -4,8 +4,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from paceline.placement.affinity import prefix_hashes
-from paceline.placement.ticket import Ticket
+from paceline.common.types.cache_salt import cache_scope
+from paceline.common.types.capabilities import IMAGES, required_options
+from paceline.common.types.deadline import Deadline
+from paceline.common.types.facts import UNPAIRED, Pairing
+from paceline.common.types.images import ImageSpan, OmittedImage, PromptImage, with_image_digests
+from paceline.common.types.messages import NO_TRACE, Fence, PrefixDigest, RoundStats, Trace, Verdict, round_trace
+from paceline.common.types.moving_average import Ema
+from paceline.common.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.common.types.workers import DrafterInfo, Side, VerifierInfo
+from paceline.router.placement.affinity import prefix_hashes
+from paceline.router.placement.ticket import Ticket
 from paceline.router.rounds.sessions.attempts import Attempts
 from paceline.router.rounds.sessions.draft_slot import DraftSlot
 from paceline.router.rounds.sessions.lease import Lease
@@ -14,15 +23,6 @@ from paceline.speculation.head import HeadAcceptance
 from paceline.speculation.prediction import PredictionWatch
 from paceline.speculation.request_pricing import DrafterStats, RequestPricing
 from paceline.speculation.steering import LOOKUP_MODELS
-from paceline.types.cache_salt import cache_scope
-from paceline.types.capabilities import IMAGES, required_options
-from paceline.types.deadline import Deadline
-from paceline.types.facts import UNPAIRED, Pairing
-from paceline.types.images import ImageSpan, OmittedImage, PromptImage, with_image_digests
-from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, RoundStats, Trace, Verdict, round_trace
-from paceline.types.moving_average import Ema
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.types.workers import DrafterInfo, Side, VerifierInfo
 
 # A retry must outrank the leases of earlier calls, or a verifier would take its open for a duplicate of theirs.
 EPOCHS_PER_CALL = 2**20

@@ -19,9 +19,9 @@ A batch that waits for a draft model's prefill has later deadlines, and holds ba
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from paceline.common.types.moving_average import Ema
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.step_costs import StepCosts
-from paceline.types.moving_average import Ema
 
 STAGGER_STEPS = 0.5  # minimum gap between the two cohorts' batches; closer ones would merge into one step
 REGROUP_STEPS = 2.0  # verify steps that a round waits for its cohort's last batch, which may be queued behind a prefill

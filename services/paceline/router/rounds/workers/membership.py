@@ -13,7 +13,7 @@ reach. A registry update can therefore add a worker, but a connected worker is r
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from paceline.types.workers import MAX_MEMBERS, Member, Side
+from paceline.common.types.workers import MAX_MEMBERS, Member, Side
 
 WorkerKey = tuple[Side, str]  # side and address
 

@@ -7,12 +7,12 @@ which no mode shortens.
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
+from paceline.common.types.messages import NGRAM, StepReport, Verdict, VerifyResult
+from paceline.common.types.workers import DrafterInfo
 from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.controller import Measurement, Mode
 from paceline.speculation.mode_choice import ModeChoice
-from paceline.types.messages import NGRAM, StepReport, Verdict, VerifyResult
-from paceline.types.workers import DrafterInfo
 
 _MIN_STEP_S = 1e-6  # the reports of several steps can arrive together
 

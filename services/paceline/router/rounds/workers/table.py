@@ -6,18 +6,12 @@ from dataclasses import dataclass, field, replace
 
 from cachetools import FIFOCache
 
-from paceline.placement.load import Prefill, VerifierLoad
-from paceline.router.rounds.workers.cohorts import DEADLINE_SLACK_S
-from paceline.router.rounds.workers.membership import Membership
-from paceline.runtime.rpc.breaker import Breaker, BreakerState
-from paceline.speculation.cost import CostCurve
-from paceline.speculation.processors import may_draft_ahead
-from paceline.speculation.steering import ALL_LOOKUPS
-from paceline.types.capabilities import IMAGES, NATIVE
-from paceline.types.errors import NotFound, quoted
-from paceline.types.messages import HEAD, NGRAM, StepReport
-from paceline.types.requests import Model, Resume
-from paceline.types.workers import (
+from paceline.common.runtime.rpc.breaker import Breaker, BreakerState
+from paceline.common.types.capabilities import IMAGES, NATIVE
+from paceline.common.types.errors import NotFound, quoted
+from paceline.common.types.messages import HEAD, NGRAM, StepReport
+from paceline.common.types.requests import Model, Resume
+from paceline.common.types.workers import (
     AUTO,
     FALLBACK,
     CacheTier,
@@ -28,6 +22,12 @@ from paceline.types.workers import (
     UnusedDrafter,
     VerifierInfo,
 )
+from paceline.router.placement.load import Prefill, VerifierLoad
+from paceline.router.rounds.workers.cohorts import DEADLINE_SLACK_S
+from paceline.router.rounds.workers.membership import Membership
+from paceline.speculation.cost import CostCurve
+from paceline.speculation.processors import may_draft_ahead
+from paceline.speculation.steering import ALL_LOOKUPS
 
 MAX_DEPARTED_MODELS = 64
 MAX_NUMERICS_CLASSES = 1024

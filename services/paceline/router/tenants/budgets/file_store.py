@@ -13,11 +13,11 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
+from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.reloader import file_signature
 from paceline.router.tenants.budgets.stores import RETENTION_S, Counters, is_counter
 from paceline.router.tenants.host_files import CORRUPT_MARK, file_name, other_files
 from paceline.router.tenants.sqlite_file import FILE_ERRORS, SqliteFile
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.reloader import file_signature
 
 log = logging.getLogger(__name__)
 

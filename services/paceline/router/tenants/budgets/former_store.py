@@ -1,7 +1,7 @@
 """Carries usage over from the Redis server in which routers up to 0.6.0 kept it."""
 
-from paceline.config.router import RouterConfig
-from paceline.redis_client.client import RedisClient
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.client import RedisClient
 from paceline.router.shared_state import CARRY_OVER, cluster_trusts, former_redis_url
 from paceline.router.tenants.budgets.ledger import current_periods
 from paceline.router.tenants.budgets.redis_store import RedisCounters, budget_namespace

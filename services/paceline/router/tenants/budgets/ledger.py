@@ -13,9 +13,9 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
+from paceline.common.types.errors import BudgetExceeded, Unavailable
+from paceline.common.types.requests import Budget
 from paceline.router.tenants.budgets.stores import Account, Counters, CounterStore
-from paceline.types.errors import BudgetExceeded, Unavailable
-from paceline.types.requests import Budget
 
 FLUSH_INTERVAL_S = 1.0  # bounds the usage that a crash loses
 REFRESH_INTERVAL_S = 60.0

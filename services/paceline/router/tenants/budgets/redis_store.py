@@ -3,8 +3,8 @@
 import os
 from typing import Any
 
-from paceline.config.router import RouterConfig
-from paceline.redis_client.client import Command, RedisClient
+from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.client import Command, RedisClient
 from paceline.router.tenants.budgets.stores import RETENTION_S, Account, Counters, is_counter
 
 NAMESPACE_VARIABLE = "PACELINE_BUDGET_NAMESPACE"

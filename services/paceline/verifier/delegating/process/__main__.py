@@ -8,14 +8,14 @@ import threading
 from contextlib import closing, suppress
 from dataclasses import replace
 
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.runtime.machine.heap import loading, release_free_memory
+from paceline.common.runtime.programs import command
+from paceline.common.types.errors import PacelineError, Unavailable, Unsupported
+from paceline.common.types.images import PLACEHOLDER_FILE
 from paceline.engine.assembly import announced_files
 from paceline.engine.loader import resolver
 from paceline.engine.round_engine import EngineFailed
-from paceline.runtime.machine.heap import loading, release_free_memory
-from paceline.runtime.programs import command
-from paceline.types.errors import PacelineError, Unavailable, Unsupported
-from paceline.types.images import PLACEHOLDER_FILE
 from paceline.verifier.delegating.process.channel import Channel, Loading, Sockets
 from paceline.verifier.delegating.process.images import serve_images
 from paceline.verifier.delegating.process.server import EngineServer

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Literal, NamedTuple
 
+from paceline.common.types.images import ImageSpan
+from paceline.common.types.packed_tokens import pack_tokens
 from paceline.engine.kv_cache.block_layout import Block, BlockLayout
-from paceline.types.images import ImageSpan
-from paceline.types.packed_tokens import pack_tokens
 from paceline.verifier.delegating.process.calls import PipelinedCaller, Reply
 from paceline.verifier.delegating.process.channel import Sockets
 from paceline.verifier.tiers.chain import Chain

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+from paceline.common.types.packed_tokens import token_view
 from paceline.engine.kv_cache.block_cache import BlockCache, CachedPrefix
-from paceline.types.packed_tokens import token_view
 from paceline.verifier.delegating.process.block_cache import Answer, Call
 from paceline.verifier.delegating.process.calls import serve_calls, serve_pipelined_calls
 from paceline.verifier.delegating.process.channel import Sockets

@@ -16,7 +16,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-from paceline.types.errors import Unavailable, reason_of
+from paceline.common.types.errors import Unavailable, reason_of
 from paceline.verifier.delegating.process.channel import Channel, Sockets, encode_frame, read_frame
 
 log = logging.getLogger(__name__)

@@ -9,12 +9,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from paceline.config.verifier import VerifierConfig
+from paceline.common.config.verifier import VerifierConfig
+from paceline.common.runtime.programs.command import Progress
+from paceline.common.runtime.programs.interpreter import module_command
+from paceline.common.runtime.programs.scratch import Scratch
+from paceline.common.types.errors import Unavailable
 from paceline.engine.round_engine import BatchResult, BatchUpdate, EngineFailed
-from paceline.runtime.programs.command import Progress
-from paceline.runtime.programs.interpreter import module_command
-from paceline.runtime.programs.scratch import Scratch
-from paceline.types.errors import Unavailable
 from paceline.verifier.delegating.process.block_cache import RemoteBlockCache
 from paceline.verifier.delegating.process.channel import (
     Channel,

@@ -4,9 +4,9 @@ import logging
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from paceline.common.types.errors import InvalidRequest
+from paceline.common.types.images import Pixels
 from paceline.engine.interface import AddedImage, EngineImages
-from paceline.types.errors import InvalidRequest
-from paceline.types.images import Pixels
 from paceline.verifier.delegating.process.calls import Caller, CallFailed, Reply, serve_calls
 from paceline.verifier.delegating.process.channel import Sockets
 

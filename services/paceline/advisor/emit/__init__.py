@@ -1,6 +1,0 @@
-"""Writes a recommendation as the settings of a serving system."""
-
-from paceline.advisor.emit.systems import SYSTEMS, Emitted, emit
-from paceline.advisor.emit.up import up_command
-
-__all__ = ["SYSTEMS", "Emitted", "emit", "up_command"]

@@ -1,0 +1,1 @@
+"""Code that all services and commands share."""

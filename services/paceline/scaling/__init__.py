@@ -1,1 +1,0 @@
-"""Capacity planning, the autoscaler that applies it, and a cluster simulator."""
