@@ -172,7 +172,7 @@ lowest: ## Run the unit tests with the oldest dependency versions that pyproject
 	test -x .venv-lowest/bin/python || $(PYTHON) -m venv .venv-lowest
 	.venv-lowest/bin/python -m tools.lowest_versions > .venv-lowest/floors.txt
 	.venv-lowest/bin/python -m pip install --progress-bar off -q -c .venv-lowest/floors.txt -e '.[all,eval]' $(TESTERS)
-	.venv-lowest/bin/python -m pytest $(PARALLEL) -m 'not e2e and not chaos and not model' tests/unit tests/sim tests/theorems
+	.venv-lowest/bin/python -m pytest $(PARALLEL) -m 'not e2e and not chaos and not model' tests/unit tests/sim tests/losslessness
 	.venv-lowest/bin/python -m pytest tests/unit/router/test_host_process.py
 
 page: ## Check the types and formatting of the web page (needs npx)

@@ -15,9 +15,9 @@ from hypothesis.internal.conjecture import providers
 from paceline.common.runtime.machine.heap import loading
 from paceline.common.runtime.threads.compute import limit_openmp_spinning
 
-from tests import cpu_time, scheduling, signals, suites
+from tests.support import cpu_time, scheduling, signals, suites
 
-pytest.register_assert_rewrite("tests.congruence.image_cases")
+pytest.register_assert_rewrite("tests.integration.image_cases")
 
 signals.restore_for_children()
 limit_openmp_spinning()  # before torch loads, as in the services: spinning threads starve working ones
@@ -28,7 +28,7 @@ tqdm.tqdm.set_lock(threading.RLock())  # the default lock starts a process, and 
 # Many containers disable the bytecode cache. Each of the hundreds of processes that tests start would compile Paceline.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
-_STARTUP = str(Path(__file__).with_name("startup"))
+_STARTUP = str(Path(__file__).parent / "support/startup")
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), _STARTUP)))
 
 

@@ -44,13 +44,13 @@ from paceline.common.types.params import SamplingParams
 from paceline.common.types.requests import Chunk, Committed, Request, SamplingRequest
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
-from paceline.router.audit import Auditor
 from paceline.router.audit.chain import list_log_files, read_log_lines
 from paceline.router.audit.reading import find_responses, read_responses
 from paceline.router.audit.records import SessionRecords
 from paceline.router.audit.retention import clean_up
 from paceline.router.audit.verification import verify
 from paceline.router.audit.writer import AuditWriter
+from paceline.router.auditor import Auditor
 from paceline.router.router import Router
 from paceline.telemetry.names import SERVICE_NAME
 from paceline.telemetry.provider import BATCH_SPANS, QUEUE_SPANS, setup

@@ -7,12 +7,18 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from paceline.common.config.draft import DraftConfig
-from paceline.common.types.messages import PrefixDigest
-from paceline.common.types.params import SamplingParams
 from paceline.draft.assembly import assemble
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.speculation.pricing import Prices
+
+try:
+    from paceline.common.config.draft import DraftConfig
+    from paceline.common.types.messages import PrefixDigest
+    from paceline.common.types.params import SamplingParams
+except ModuleNotFoundError:  # this file also runs in the released checkout, which has another layout
+    from paceline.config.draft import DraftConfig  # type: ignore[import-not-found,no-redef]
+    from paceline.types.messages import PrefixDigest  # type: ignore[import-not-found,no-redef]
+    from paceline.types.params import SamplingParams  # type: ignore[import-not-found,no-redef]
 
 LIMIT = 32
 MODEL_LIMIT = 8  # the router's default

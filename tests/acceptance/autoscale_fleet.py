@@ -27,7 +27,7 @@ from bench.lib import stats
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run
 from tests.acceptance.chaos.probes import ProbeClient, ResponseOutcome, sdk_sender
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass(frozen=True, slots=True)

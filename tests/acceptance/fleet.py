@@ -53,7 +53,7 @@ from tests.acceptance.chaos.workload import (
     print_fault_table,
     record_fault_span,
 )
-from tests.pki import Authority, https_client
+from tests.support.pki import Authority, https_client
 
 POOL_SIZES = {"verifier": 3, "draft": 3, "router": 2}
 WORKER_MODELS = {"verifier": "fake:step_ms=30,eos=0", "draft": "fake:quality=0.8,step_ms=2,eos=0"}

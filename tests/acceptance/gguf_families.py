@@ -30,9 +30,9 @@ from bench.lib.report import benchmark_run
 from bench.native_peers.llama_cpp.gguf_files import converted
 from bench.native_peers.llama_cpp.programs import LLAMA_CPP
 from bench.native_peers.llama_cpp.server import llama_server
-from tests.congruence import gemma4_and_gpt_oss, hybrids
-from tests.congruence.engine_tiny import random_tokens
-from tests.congruence.test_mtp_head import STEPS, served_logits
+from tests.models import gemma4_and_gpt_oss, hybrids
+from tests.models.engine_tiny import random_tokens
+from tests.models.test_mtp_head import STEPS, served_logits
 
 FAMILIES = (*hybrids.FAMILIES, *gemma4_and_gpt_oss.FAMILIES)
 BARS = {"F16": 0.02, "Q4_K_M": 0.1}

@@ -21,7 +21,7 @@ from paceline.text.tools.formats import FORMATS
 
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run
-from tests.scripted_model import tokenizer_files
+from tests.support.scripted_model import tokenizer_files
 from tests.unit.text.tool_outputs import NAMES, WRITERS, outputs
 from tests.unit.text.tool_samples import SAMPLES, TOOLS, WORDS, random_arguments
 

@@ -38,7 +38,7 @@ from bench.lib.checkout import RunningCluster, paceline_up
 from bench.lib.machine import ROOT
 from bench.lib.pictures import file_of, image_part, sign
 from bench.lib.report import benchmark_run
-from tests.congruence.vision_kit import save_smolvlm
+from tests.models.vision_kit import save_smolvlm
 
 CONTEXT_LENGTHS = (131_072, 1_000_000)
 CASES = ("prompts", "images", "frozen")

@@ -12,7 +12,7 @@ from paceline.text.reasoning import Block
 from paceline.text.templates import CompiledTemplate
 from paceline.text.tools.formats import JSON
 
-from tests.scripted_model import tokenizer_files
+from tests.support.scripted_model import tokenizer_files
 
 THOUGHT, ANSWER, ARGUMENTS = "Is 1 < 2?\n\n潮 [yes]", "It is <b>noon</b>.", {"port": "Cork"}
 SCHEMA = {"type": "object", "properties": {"port": {"type": "string", "description": "x"}}}

@@ -46,11 +46,11 @@ from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.polling import wait_until
 from bench.lib.redis_shards import NUM_SHARDS, initial_shard
 from bench.lib.report import benchmark_run
-from tests import redis_deployments as deployments
 from tests.acceptance.chaos.probes import DEADLINE_S, ProbeClient, ResponseRecord, sdk_sender
 from tests.acceptance.chaos.workload import check_response_bars, count_responses, mixed_requests
 from tests.e2e.responses import fixed_length_options, fixed_speculation
-from tests.redis_deployments import Deployment, Fault, Node
+from tests.support import redis_deployments as deployments
+from tests.support.redis_deployments import Deployment, Fault, Node
 
 MAX_RESUME_S = 5.0
 GIVE_UP_S = 30.0

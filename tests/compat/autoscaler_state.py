@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager
 
 from paceline.discovery.kube import connected
 
-from tests.kube_api import kube_api
-from tests.unit.scaling.test_autoscaler import FakeCluster
+from tests.support.kube_api import kube_api
+from tests.unit.autoscaler.test_autoscaler import FakeCluster
 
 
 @asynccontextmanager

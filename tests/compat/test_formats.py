@@ -29,7 +29,7 @@ from paceline.training.capture.conversations import read_conversations
 from paceline.training.recipe import Recipe
 from safetensors.torch import load_file, save_file
 
-from tests.unit.provenance.test_audit_log import writer_of
+from tests.unit.cli.provenance.test_audit_log import writer_of
 from tests.unit.router.test_auth import config_of
 
 FORMATS = Path(__file__).parent / "formats"

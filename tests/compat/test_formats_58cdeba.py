@@ -24,12 +24,12 @@ from paceline.training.capture.conversations import read_conversations
 
 from tests.compat.autoscaler_state import autoscaler_with
 from tests.compat.record_http import key_paths, merge_keys
-from tests.redis_servers import redis_client, redis_server, run_command, state_server
+from tests.support.redis_servers import redis_client, redis_server, run_command, state_server
+from tests.support.waiting import PATIENCE_S
 from tests.unit.cli.cli_scripted import Scripted
+from tests.unit.cli.provenance.kit import run
 from tests.unit.cli.test_cli_eval_gate import Cluster
-from tests.unit.provenance.kit import run
 from tests.unit.router.routes.kit import complete, router, verifiers
-from tests.waiting import PATIENCE_S
 
 RELEASE = Path(__file__).parent / "formats/58cdeba"
 EXPECTED = json.loads((RELEASE / "expected.json").read_text())

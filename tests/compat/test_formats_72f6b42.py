@@ -28,12 +28,12 @@ from paceline.training.learner.serving import owning
 from transformers import AutoModelForCausalLM, Gemma3TextConfig
 
 from tests.compat.test_formats_cc9e22e import assert_keeps
-from tests.congruence import test_recurrent_served as recurrent
-from tests.congruence.engine_tiny import tiny_engine, tiny_model
-from tests.congruence.test_sliding_windows import answer, trimmed
+from tests.integration import test_recurrent_served as recurrent
+from tests.models.engine_tiny import tiny_engine, tiny_model
+from tests.models.test_sliding_windows import answer, trimmed
 from tests.unit.engine.test_engine_fake import generate
-from tests.unit.learner.kit import prompts, record
-from tests.unit.learner.test_loop import Process
+from tests.unit.training.learner.kit import prompts, record
+from tests.unit.training.learner.test_loop import Process
 
 RELEASE = Path(__file__).parent / "formats/72f6b42"
 EXPECTED = json.loads((RELEASE / "expected.json").read_text())

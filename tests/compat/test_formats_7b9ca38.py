@@ -18,9 +18,9 @@ from transformers import AutoConfig
 from tests.acceptance.sdk.wheels import SDK, build_wheel
 from tests.compat.autoscaler_state import autoscaler_with
 from tests.compat.test_formats_cc9e22e import assert_keeps
-from tests.congruence.engine_tiny import tiny_model
-from tests.congruence.test_sliding_windows import answer, trimmed, untrimmed_output
-from tests.unit.prefix_cache.test_cache_tiers import DictStore
+from tests.models.engine_tiny import tiny_model
+from tests.models.test_sliding_windows import answer, trimmed, untrimmed_output
+from tests.unit.cache.prefixes.test_cache_tiers import DictStore
 
 RELEASE = Path(__file__).parent / "formats/7b9ca38"
 EXPECTED = json.loads((RELEASE / "expected.json").read_text())

@@ -7,10 +7,10 @@ import json
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from tests.redis_servers import redis_client, redis_server, run_command, state_server
-from tests.scripted_model import Script, frontend, scripted_workers
-from tests.unit.chat.kit import ASK
-from tests.unit.chat.test_stored_responses import KEYS, PATH, references, respond
+from tests.support.redis_servers import redis_client, redis_server, run_command, state_server
+from tests.support.scripted_model import Script, frontend, scripted_workers
+from tests.unit.router.chat.kit import ASK
+from tests.unit.router.chat.test_stored_responses import KEYS, PATH, references, respond
 
 RELEASE = Path(__file__).parent / "formats/c02a330"
 EXPECTED = json.loads((RELEASE / "expected.json").read_text())

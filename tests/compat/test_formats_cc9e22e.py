@@ -27,9 +27,9 @@ from paceline.training.learner.loop import Learner
 from paceline.training.learner.run import Run, caches_by_age
 from paceline.training.learner.serving import owning
 
-from tests.unit.learner.test_loop import Process
-from tests.unit.provenance.kit import run
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
+from tests.unit.cli.provenance.kit import run
+from tests.unit.training.learner.test_loop import Process
 
 FORMATS = Path(__file__).parent / "formats"
 EXPECTED = json.loads((FORMATS / "cc9e22e/expected.json").read_text())

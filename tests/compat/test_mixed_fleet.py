@@ -20,7 +20,7 @@ from bench.lib.machine import ROOT
 from bench.lib.small_cluster import small_cluster
 from tests.compat.releases import unpack_release
 from tests.e2e.hosting import log_tails, logs_on_failure
-from tests.waiting import PATIENCE_S, PATIENT_ROUTER, bounded, until
+from tests.support.waiting import PATIENCE_S, PATIENT_ROUTER, bounded, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.fleet]
 

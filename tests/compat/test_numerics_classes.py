@@ -13,11 +13,11 @@ from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.numerics import numerics_class
 from paceline_client import Client, Speculation
 
-from tests.congruence.engine_tiny import random_tokens, tiny_engine
-from tests.congruence.test_engine_fusion import FAMILIES
-from tests.congruence.test_engine_native import kernels_or_skip
+from tests.models.engine_tiny import random_tokens, tiny_engine
+from tests.models.test_engine_fusion import FAMILIES
+from tests.models.test_engine_native import kernels_or_skip
 from tests.unit.cli.cli_scripted import Scripted
-from tests.unit.provenance.kit import ended, run, watched
+from tests.unit.cli.provenance.kit import ended, run, watched
 
 FORMATS = Path(__file__).parent / "formats"
 

@@ -14,7 +14,7 @@ from bench.lib.checkout import RELEASE
 from bench.lib.small_cluster import small_cluster
 from tests.acceptance.sdk.wheels import build_wheel
 from tests.compat.releases import unpack_release
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.e2e
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests import installed
+from tests.support import installed
 
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"

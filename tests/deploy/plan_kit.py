@@ -15,9 +15,9 @@ from paceline.engine.fake.tokenizer import fake_tokenizer_files
 
 from tests.deploy.helm import Object, ToolError, named
 from tests.deploy.pods import Pod
-from tests.mock_hub import MockHub, mock_hub
-from tests.unit.cli.gpu_kit import qwen3_config, write_nvidia_smi
-from tests.waiting import PATIENCE_S
+from tests.support.mock_hub import MockHub, mock_hub
+from tests.support.waiting import PATIENCE_S
+from tests.unit.local.gpu_kit import qwen3_config, write_nvidia_smi
 
 EIGHT_B = "Qwen/Qwen3-8B"
 WITH_HEAD = "zai-org/GLM-4.5-Air"

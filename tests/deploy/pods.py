@@ -20,9 +20,9 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paceline.common.runtime.machine.ports import authority, bracketed
 from paceline.local.spec import SHIPPED
 
-from tests import redis_servers
 from tests.deploy.helm import Object
-from tests.waiting import PATIENCE_S
+from tests.support import redis_servers
+from tests.support.waiting import PATIENCE_S
 
 CACHE_VARIABLES = ("HOME", "HF_HOME", "PACELINE_HOME")  # not overridden, to reuse this machine's models and kernels
 Find = Callable[[str, str], Object]

@@ -16,7 +16,7 @@ from paceline.local.spec import SHIPPED
 
 from tests.deploy import helm
 from tests.deploy.helm import Object, ToolError, named
-from tests.unit.advisor.emit_kit import (
+from tests.unit.evaluation.advisor.emit_kit import (
     AWKWARD,
     CHECKPOINTS,
     DRAFT,

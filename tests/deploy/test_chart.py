@@ -32,7 +32,7 @@ from paceline.telemetry.metrics import METRICS
 
 from tests.deploy import helm
 from tests.deploy.helm import CHART, Object, ToolError, containers, named, objects_of, pod_specs, rendered, values_of
-from tests.promtool import run_promtool
+from tests.support.promtool import run_promtool
 from tests.unit.documentation.test_documentation import assert_command_parses
 from tools.docs import chart
 from tools.docs.config_reference import SERVICES

@@ -9,11 +9,11 @@ import pytest
 import redis
 import yaml
 
-from tests import redis_servers
 from tests.compat.releases import unpack_release
 from tests.deploy.helm import CHART, Object, ToolError, installation, named, objects_of, rendered
 from tests.deploy.test_unused_values import ON_GPU, values_from
-from tests.waiting import PATIENCE_S, until_blocking
+from tests.support import redis_servers
+from tests.support.waiting import PATIENCE_S, until_blocking
 
 ONE_ROUTER = {"state.mode": "none", "router.strategy.type": "Recreate"}
 EXTERNAL = {"state.mode": "external", "state.urlSecret": "state", "redis.mode": "external", "redis.urlSecret": "cache"}

@@ -14,8 +14,8 @@ from paceline_client import Client, Speculation
 from tests.deploy import helm
 from tests.deploy.helm import DEPLOY, Object, containers, pod_specs
 from tests.deploy.pods import Pod, secret_of
-from tests.pki import Authority
-from tests.waiting import PATIENCE_S, until_blocking
+from tests.support.pki import Authority
+from tests.support.waiting import PATIENCE_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.model]
 

@@ -13,8 +13,8 @@ from paceline.telemetry import names
 
 from bench.lib.otlp_collector import ThreadedCollector
 from bench.lib.ports import free_port
+from tests.support.waiting import PATIENCE_S, until_blocking
 from tests.unit.documentation.pages import ROOT, blocks
-from tests.waiting import PATIENCE_S, until_blocking
 
 pytestmark = pytest.mark.fleet
 

@@ -17,7 +17,7 @@ from tests.node import layout
 from tests.node.control import on_node
 from tests.node.requirements import obstacle
 from tests.node.volumes import STORAGE_CLASS
-from tests.waiting import PATIENCE_S, until_blocking
+from tests.support.waiting import PATIENCE_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.fleet, pytest.mark.usefixtures("node")]
 

@@ -13,8 +13,8 @@ import psutil
 import pytest
 
 from tests.deploy.helm import tool
-from tests.kube_api import kubeconfig
-from tests.waiting import PATIENCE_S
+from tests.support.kube_api import kubeconfig
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.e2e
 

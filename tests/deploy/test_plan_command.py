@@ -8,7 +8,7 @@ from tests.deploy.plan_kit import DSPARK, EAGLE3, EIGHT_B, SEVENTY_B, SIBLING, W
 from tests.deploy.plan_kit import site_fixture as site_fixture  # noqa: PLC0414
 from tests.deploy.test_advised_settings import config_of
 from tests.deploy.test_vllm_pools import GPU
-from tests.unit.cli.gpu_kit import write_qwen3
+from tests.unit.local.gpu_kit import write_qwen3
 
 
 def resources_of(objects, name):

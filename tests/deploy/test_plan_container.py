@@ -9,13 +9,13 @@ from paceline.common.config.loading import parse
 from paceline.drafters.selection import auto_model
 from paceline.local import vllm_launch
 
-from tests.congruence.test_mtp_head import Head, hybrid_model, save
 from tests.deploy.helm import ToolError, rendered
 from tests.deploy.plan_kit import DSPARK, EIGHT_B, SEVENTY_B, SIBLING, WEIGHTS, WITH_HEAD, WITHOUT_HEAD
 from tests.deploy.plan_kit import site_fixture as site_fixture  # noqa: PLC0414
 from tests.deploy.test_vllm_pools import GPU, vllm_pool
-from tests.unit.cli.gpu_kit import card
-from tests.unit.cli.test_published_drafters import publish, write_4_bit_target
+from tests.models.test_mtp_head import Head, hybrid_model, save
+from tests.unit.local.gpu_kit import card
+from tests.unit.local.test_published_drafters import publish, write_4_bit_target
 
 ROOMY = {"resources": {"limits": {"memory": "100Gi"}}}
 READ_TOKENIZER = """

@@ -14,7 +14,7 @@ from tests.deploy.test_advised_settings import config_of
 from tests.deploy.test_chart import with_value
 from tests.deploy.test_draft_pools import DIGEST
 from tests.deploy.test_vllm_pools import GPU
-from tests.promtool import run_promtool
+from tests.support.promtool import run_promtool
 
 ON_GPU = {"model": "Qwen/Qwen3-8B", "device": GPU}
 SINGLE_NODE = {"claim": "m", "accessMode": "ReadWriteOnce"}

@@ -15,9 +15,9 @@ from paceline_client import AsyncClient
 
 from tests.deploy.helm import DEPLOY
 from tests.deploy.pods import Pod
-from tests.redis_servers import state_server
+from tests.support.redis_servers import state_server
+from tests.support.waiting import PATIENCE_S, until, until_blocking
 from tests.unit.router.ingress_kit import counting_verifier
-from tests.waiting import PATIENCE_S, until, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.fleet]
 

@@ -4,8 +4,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.installed import missing, program
-from tests.waiting import PATIENCE_S
+from tests.support.installed import missing, program
+from tests.support.waiting import PATIENCE_S
 
 PHONE = {"viewport": {"width": 390, "height": 780}, "has_touch": True, "is_mobile": True}
 on_browser_loop = pytest.mark.asyncio(loop_scope="module")

@@ -12,7 +12,7 @@ from bench.lib.otlp_collector import ThreadedCollector
 from tests.e2e.browser import chromium
 from tests.e2e.hosting import KILLABLE, PATIENT, HostedCluster, hosted_cluster
 from tests.e2e.programs import PACELINE
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 FAKE = "fake:step_ms=5,eos=0"
 MAX_SESSIONS = 4

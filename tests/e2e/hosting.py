@@ -15,8 +15,8 @@ from paceline.local.child import ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 
 from tests.e2e.programs import paceline
-from tests.http_clients import plain_http_client
-from tests.waiting import PATIENCE_S, PATIENT_ROUTER, until
+from tests.support.http_clients import plain_http_client
+from tests.support.waiting import PATIENCE_S, PATIENT_ROUTER, until
 
 TAIL_LINES = 12
 ENDLESS_TOKENS = 15_000

@@ -11,8 +11,8 @@ from paceline_client import AsyncClient, InvalidRequestError, Speculation
 
 from tests.acceptance.hostile import tiny_model
 from tests.e2e.hosting import PATIENT
-from tests.unit.learner.draft_models import save_model
-from tests.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, until
+from tests.unit.training.learner.draft_models import save_model
 
 NUM_REQUESTS, NUM_TOKENS = 48, 12
 DIGIT = 40  # a token that never merges with its neighbours

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.waiting import PATIENCE_S, bounded, until
+from tests.support.waiting import PATIENCE_S, bounded, until
 
 PACELINE = str(Path(sys.executable).with_name("paceline"))
 MARKER_VARIABLE = "PACELINE_TEST_CLUSTER"

@@ -12,8 +12,8 @@ import yaml
 
 from bench.lib.ports import free_port
 from tests.e2e.hosting import HostedCluster
-from tests.installed import program
-from tests.waiting import PATIENCE_S, bounded, until
+from tests.support.installed import program
+from tests.support.waiting import PATIENCE_S, bounded, until
 
 INTERVAL = "500ms"
 

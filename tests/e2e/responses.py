@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from paceline_client import AsyncClient, AsyncStream, Chunk, GenerateOptions, Speculation
 
 from tests.e2e.hosting import HostedCluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 # The prompt is repetitive, so that the n-gram drafter finds matches.
 PROMPT = (

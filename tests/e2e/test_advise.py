@@ -8,8 +8,8 @@ import sys
 import pytest
 from paceline.engine.fake.engine import fake_tokenizer_files
 
-from tests.congruence.engine_tiny import configs
-from tests.mock_hub import mock_hub
+from tests.models.engine_tiny import configs
+from tests.support.mock_hub import mock_hub
 
 pytestmark = pytest.mark.e2e
 

@@ -10,7 +10,7 @@ from paceline.evaluation.advisor.advice import Advice
 from paceline.evaluation.advisor.report.html import render_html
 
 from tests.e2e.browser import PHONE, blank_page, on_browser_loop
-from tests.unit.advisor.sample_advice import HOSTILE_SHOWN, SAMPLES, SOURCE
+from tests.unit.evaluation.advisor.sample_advice import HOSTILE_SHOWN, SAMPLES, SOURCE
 
 pytestmark = [pytest.mark.e2e, on_browser_loop]
 

@@ -24,10 +24,10 @@ from bench.lib.ports import free_port
 from tests.e2e.hosting import PATIENT, hosted_cluster
 from tests.e2e.prometheus import Prometheus, metrics_addresses, prometheus_server
 from tests.e2e.responses import PROMPT, fixed_speculation
-from tests.kube_api import KubeApi, kube_api
-from tests.redis_deployments import Fault, Node, free_endpoints, nodes_at
+from tests.support.kube_api import KubeApi, kube_api
+from tests.support.redis_deployments import Fault, Node, free_endpoints, nodes_at
+from tests.support.waiting import FOREVER_S, bounded, until
 from tests.unit.telemetry.test_metrics import alerts, dashboard
-from tests.waiting import FOREVER_S, bounded, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 

@@ -13,7 +13,7 @@ from paceline_client import AsyncClient
 
 from tests.e2e.hosting import HostedCluster
 from tests.e2e.programs import paceline
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.e2e
 

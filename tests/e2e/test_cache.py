@@ -16,8 +16,8 @@ from tests.acceptance.cache_faults.faults import FAULTS, RedisUnderTest
 from tests.acceptance.cache_faults.workload import make_streams, requests_per_stream, run_fault_phases
 from tests.acceptance.chaos.probes import ResponseOutcome
 from tests.e2e.hosting import PATIENT, log_tails, logs_on_failure
-from tests.redis_servers import program
-from tests.waiting import PATIENCE_S, bounded, until
+from tests.support.redis_servers import program
+from tests.support.waiting import PATIENCE_S, bounded, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 

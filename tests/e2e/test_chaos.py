@@ -16,7 +16,7 @@ from tests.acceptance.chaos.faults import busiest_replica, busiest_worker, signa
 from tests.acceptance.chaos.probes import ResponseOutcome, probe_clients
 from tests.e2e.hosting import HostedCluster, logs_on_failure
 from tests.e2e.responses import fixed_length_options, fixed_speculation
-from tests.waiting import bounded
+from tests.support.waiting import bounded
 
 pytestmark = [pytest.mark.chaos, pytest.mark.model]
 

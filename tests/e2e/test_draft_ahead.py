@@ -10,7 +10,7 @@ from paceline_client import AsyncClient, Speculation
 from tests.e2e.hosting import PATIENT, hosted_cluster, logs_on_failure
 from tests.e2e.programs import paceline
 from tests.e2e.responses import PROMPT, fixed_length_options
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
 

@@ -8,9 +8,9 @@ from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.planner import ClusterPlanner
 from paceline_client import AsyncClient, Speculation
 
-from tests.congruence.hybrids import Head, hybrid_model, save
 from tests.e2e.hosting import PATIENT
-from tests.waiting import until
+from tests.models.hybrids import Head, hybrid_model, save
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
 

@@ -18,7 +18,7 @@ from tests.acceptance.chaos.probes import ResponseOutcome, probe_clients
 from tests.e2e.conftest import FAKE
 from tests.e2e.hosting import ENDLESS_TOKENS, KILLABLE, PATIENT, HostedCluster, hosted_cluster, logs_on_failure
 from tests.e2e.responses import PROMPT, SAMPLINGS, fixed_length_options, fixed_speculation
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded, running, until
+from tests.support.waiting import FOREVER_S, PATIENCE_S, bounded, running, until
 
 pytestmark = pytest.mark.e2e
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.hosting import HostedCluster
+from tests.support.waiting import bounded
 from tests.unit.documentation.pages import PAGES, blocks
-from tests.waiting import bounded
 
 pytestmark = [pytest.mark.e2e, pytest.mark.model]
 

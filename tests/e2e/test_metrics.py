@@ -16,9 +16,9 @@ from tests.e2e.conftest import FALLING_BACK, MAX_SESSIONS
 from tests.e2e.hosting import HostedCluster, logs_on_failure
 from tests.e2e.prometheus import metrics_addresses, prometheus_server
 from tests.e2e.responses import PROMPT, fixed_length_options, fixed_speculation
-from tests.promtool import run_promtool
+from tests.support.promtool import run_promtool
+from tests.support.waiting import PATIENCE_S, until
 from tests.unit.telemetry.test_metrics import dashboard
-from tests.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.e2e
 

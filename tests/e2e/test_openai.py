@@ -12,7 +12,7 @@ from openai.types.chat import ChatCompletionMessageParam, ChatCompletionNamedToo
 from pydantic import BaseModel, ConfigDict, Field
 
 from tests.e2e.hosting import ENDLESS_TOKENS, HostedCluster
-from tests.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.e2e
 

@@ -9,7 +9,7 @@ from paceline_client import AsyncClient, GenerateOptions, OverloadedError, Specu
 from tests.e2e.conftest import MAX_SESSIONS, MAX_WAITING
 from tests.e2e.hosting import ENDLESS_TOKENS, HostedCluster, logs_on_failure
 from tests.e2e.responses import PROMPT, fixed_length_options
-from tests.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.e2e
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from paceline.common.runtime.programs.reaper import MARKER_VARIABLE, kill_processes
 
-from tests.waiting import FOREVER_S, PATIENCE_S
+from tests.support.waiting import FOREVER_S, PATIENCE_S
 
 pytestmark = pytest.mark.e2e
 

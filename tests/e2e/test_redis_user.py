@@ -12,8 +12,8 @@ from redis.asyncio import Redis
 from bench.lib.machine import ROOT
 from tests.e2e.hosting import PATIENT, log_tails
 from tests.e2e.test_cache import BLOCK_TOKENS, MODEL, PROMPT
-from tests.redis_servers import redis_server, state_server
-from tests.waiting import PATIENCE_S, until
+from tests.support.redis_servers import redis_server, state_server
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.e2e
 

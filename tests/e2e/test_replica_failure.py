@@ -6,7 +6,7 @@ import signal
 import pytest
 from paceline.local.cluster import ClusterSpec, LocalCluster
 
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
 

@@ -6,7 +6,7 @@ import pytest
 from paceline_client import AsyncClient
 
 from tests.e2e.programs import up
-from tests.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.e2e
 

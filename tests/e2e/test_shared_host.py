@@ -14,8 +14,8 @@ from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline_client import AsyncClient, Speculation
 
 from tests.e2e.hosting import HostedCluster, logs_on_failure
+from tests.support.waiting import PATIENCE_S
 from tests.unit.verifier.verifier_kit import opening
-from tests.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.e2e
 

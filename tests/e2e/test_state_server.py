@@ -7,8 +7,8 @@ from paceline.local.spec import ClusterSpec
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
-from tests.http_clients import plain_http_client
-from tests.waiting import PATIENCE_S, until
+from tests.support.http_clients import plain_http_client
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.e2e
 

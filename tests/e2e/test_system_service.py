@@ -16,7 +16,7 @@ from paceline.common.runtime.programs.stop_order import HOLD_WAIT_S
 
 from tests.e2e.hosting import PATIENT
 from tests.e2e.programs import UpProcess, up
-from tests.waiting import FOREVER_S, PATIENCE_S, until, until_exited
+from tests.support.waiting import FOREVER_S, PATIENCE_S, until, until_exited
 
 pytestmark = pytest.mark.e2e
 

@@ -9,7 +9,7 @@ from paceline_client import AsyncClient, Generation
 from bench.lib.otlp_collector import ReceivedSpan, ThreadedCollector
 from tests.e2e.hosting import HostedCluster, logs_on_failure
 from tests.e2e.responses import fixed_length_options, fixed_speculation
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
 

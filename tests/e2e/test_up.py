@@ -17,7 +17,7 @@ from paceline_client import AsyncClient
 from paceline_client import PacelineError as ClientError
 
 from tests.e2e.programs import UpProcess, paceline, up
-from tests.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.e2e
 

@@ -16,8 +16,8 @@ from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.telemetry import names
 
 from tests.e2e.browser import PHONE, blank_page, on_browser_loop
-from tests.scripted_model import Script, scripted_cluster, tokenizer_files
-from tests.unit.provenance.kit import watched
+from tests.support.scripted_model import Script, scripted_cluster, tokenizer_files
+from tests.unit.cli.provenance.kit import watched
 from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import DraftScript, ScriptedDraft, ScriptedVerifier
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.browser import PHONE, on_browser_loop
 from tests.e2e.test_web_page import open_page, send_prompt, set_option
-from tests.scripted_model import OPENING_TEMPLATE, TEMPLATE, Script, scripted_cluster, tokenizer_files
+from tests.support.scripted_model import OPENING_TEMPLATE, TEMPLATE, Script, scripted_cluster, tokenizer_files
 from tests.unit.router.router_kit import cluster
 from tests.unit.router.router_workers import ScriptedVerifier
 

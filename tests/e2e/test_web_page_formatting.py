@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.browser import on_browser_loop
 from tests.e2e.test_web_page import send_prompt
 from tests.e2e.test_web_page_answers import chat
-from tests.scripted_model import Script
+from tests.support.scripted_model import Script
 
 pytestmark = [pytest.mark.e2e, on_browser_loop]
 

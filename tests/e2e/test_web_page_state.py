@@ -11,14 +11,14 @@ from PIL import Image
 
 from bench.lib.pictures import file_of, sign
 from bench.lib.small_cluster import served_verifier
-from tests.congruence.vision_kit import save_smolvlm
 from tests.e2e.browser import PHONE, drop_file, on_browser_loop, paste_file
 from tests.e2e.test_web_page import open_page, send_prompt, set_option
 from tests.e2e.test_web_page_answers import chat
-from tests.scripted_model import Script, frontend, scripted_cluster
+from tests.models.vision_kit import save_smolvlm
+from tests.support.scripted_model import Script, frontend, scripted_cluster
+from tests.support.waiting import PATIENT_ROUTER
 from tests.unit.router.router_kit import cluster
 from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier
-from tests.waiting import PATIENT_ROUTER
 
 pytestmark = [pytest.mark.e2e, on_browser_loop]
 

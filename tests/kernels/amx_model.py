@@ -11,7 +11,7 @@ from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.variants import AMX, SOURCES, VARIANTS
 from paceline.engine.loader import cache_folder, subprocesses
 
-from tests.congruence.engine_tiny import variant_kernels
+from tests.models.engine_tiny import variant_kernels
 
 VARIANT = next(variant for variant in VARIANTS if variant.numerics == AMX)
 MODEL = Path(__file__).with_suffix(".h")

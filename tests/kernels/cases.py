@@ -30,8 +30,8 @@ from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
 from paceline.engine.loader.checkpoint.model_files import EARLIER_BLOCK_TYPES
 from torch import Tensor
 
-from tests.congruence.blocks_kit import random_blocks, stored
 from tests.kernels.calls import Case, Location
+from tests.models.blocks_kit import random_blocks, stored
 
 PAGE = 16  # positions
 UNQUANTISED, INT8 = None, PER_OUTPUT_INT8

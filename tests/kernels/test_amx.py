@@ -21,9 +21,9 @@ from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8, quantise
 from torch.nn import functional
 
-from tests.congruence.blocks_kit import random_blocks, stored
-from tests.congruence.engine_tiny import greedy_slice, plan, random_tokens, variant_kernels
 from tests.kernels import amx_model, driving
+from tests.models.blocks_kit import random_blocks, stored
+from tests.models.engine_tiny import greedy_slice, plan, random_tokens, variant_kernels
 from tests.unit.engine.test_weight_cache import save_model
 
 pytestmark = [

@@ -15,7 +15,7 @@ import psutil
 
 from tests.node.layout import ROOT, SEARCH_PATH, Layout
 from tests.node.requirements import obstacle
-from tests.waiting import FOREVER_S, until_blocking
+from tests.support.waiting import FOREVER_S, until_blocking
 
 
 class NodeError(Exception):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.node import configuration, images, isolation
 from tests.node.layout import NAME, NAMESPACE, Layout
-from tests.waiting import until_blocking
+from tests.support.waiting import until_blocking
 
 
 def _wait_for(command: str) -> None:

@@ -13,7 +13,7 @@ from tokenizers import Regex, Tokenizer, models, pre_tokenizers
 from bench.lib.machine import ROOT
 from bench.lib.ports import LOOPBACK, free_port
 from bench.lib.tether import tethered
-from tests.waiting import PATIENCE_S, until_blocking
+from tests.support.waiting import PATIENCE_S, until_blocking
 
 PROGRAM = shutil.which("ollama", path=f"{ROOT / '.tools/ollama/bin'}{os.pathsep}{os.environ['PATH']}")
 # The converter recognises a pre-tokenizer by a hash of its pattern.

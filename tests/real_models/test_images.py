@@ -14,10 +14,10 @@ from bench.lib.checkout import paceline_up
 from bench.lib.machine import ROOT
 from bench.lib.pictures import file_of, sign
 from bench.serving.vision import MODEL, Reference
-from tests.congruence.vision_kit import as_request, for_template, user
 from tests.e2e.browser import blank_page, chromium, paste_file
 from tests.e2e.test_web_page import set_option
-from tests.waiting import PATIENCE_S
+from tests.models.vision_kit import as_request, for_template, user
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = [pytest.mark.real_models, pytest.mark.e2e]
 

@@ -14,7 +14,7 @@ from bench.lib.arguments import LONG_DRAFT_DEADLINE
 from bench.lib.chat_stream import stream_chat
 from bench.lib.checkout import RELEASE_0_4, paceline_up, release_checkout
 from bench.lib.real_models import gemma_3_270m
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.real_models, pytest.mark.timeout(1800)]
 

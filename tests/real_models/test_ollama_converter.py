@@ -14,11 +14,11 @@ from tokenizers import Tokenizer
 
 from bench.lib.real_models import gemma_3_270m
 from bench.native_peers.llama_cpp.programs import LLAMA_CPP
-from tests.congruence import gemma4_and_gpt_oss, hybrids
-from tests.congruence.engine_tiny import COMMON, random_tokens, tiny_model
-from tests.congruence.test_engine_families import assert_matches, load
-from tests.congruence.test_engine_gguf_links import assert_links_equal_a_copy
-from tests.congruence.test_mtp_head import expected_logits, served_logits
+from tests.models import gemma4_and_gpt_oss, hybrids
+from tests.models.engine_tiny import COMMON, random_tokens, tiny_model
+from tests.models.test_engine_families import assert_matches, load
+from tests.models.test_engine_gguf_links import assert_links_equal_a_copy
+from tests.models.test_mtp_head import expected_logits, served_logits
 from tests.real_models import ollama_kit
 from tests.real_models.ollama_kit import add_settings, round_weights, save_bpe
 

@@ -21,7 +21,7 @@ from bench.lib.real_models import OLMO_2_1B, gemma_3_270m
 from bench.native_peers.llama_cpp.gguf_files import converted
 from bench.native_peers.llama_cpp.programs import LLAMA_CPP, QUANTISER
 from bench.native_peers.llama_cpp.server import llama_server
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = [pytest.mark.real_models, pytest.mark.e2e]
 

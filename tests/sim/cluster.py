@@ -18,12 +18,12 @@ from paceline.speculation.steering import Restriction, Scope, Steering
 from paceline.verifier.streams import Heartbeats
 
 from bench.round_simulator.router import VirtualRouter
-from tests.packed_drafts import path_after
 from tests.sim.features import PROJECTOR, CheckedDrafter, FeatureStream
 from tests.sim.network import Connection
 from tests.sim.scenario import Outcome, Scenario
 from tests.sim.workers import CONTEXT_LENGTH, SimDraft, SimVerifier, fake_target_engine
 from tests.sim.world import World
+from tests.support.packed_drafts import path_after
 
 LIMIT_S = 600.0
 HEARTBEAT_S = 0.2

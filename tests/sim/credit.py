@@ -6,9 +6,9 @@ from paceline.common.types.draft_tree import DraftTree, Trees
 from paceline.common.types.messages import EMPTY_PROPOSAL, Proposal, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.native.verifier import NativeVerifier
 
-from tests.packed_drafts import path_after
 from tests.sim.provenance import Verified
 from tests.sim.world import World
+from tests.support.packed_drafts import path_after
 
 
 class CheckedVerifier(NativeVerifier):

@@ -7,7 +7,7 @@ from paceline.common.types.draft_tree import Paths, Trees
 from paceline.common.types.facts import RoundFact
 from paceline.common.types.messages import Proposal, Verdict
 
-from tests.packed_drafts import path_after
+from tests.support.packed_drafts import path_after
 
 
 class Verified(NamedTuple):

@@ -1,6 +1,6 @@
 import pytest
 
-from tests.installed import program
+from tests.support.installed import program
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("", pytest.skip.Exception), ("true", pytest.fail.Exception)])

@@ -2,10 +2,9 @@
 
 import re
 
-from tests.suites import ROOT, SLOW, is_slow
+from tests.support.suites import ROOT, SLOW, is_slow
 
 FAILOVER = "tests/e2e/test_failover.py::test_a_dead_verifier_changes_no_token"
-ENTRY_POINTS = ("paceline.autoscaler", "paceline.registry")  # test_surface.py reads their names from its data
 
 
 def functions_in(file: str) -> list[str]:
@@ -26,8 +25,8 @@ def test_the_fast_suite_has_a_failover_with_a_real_model():
 
 def test_every_package_is_used_by_a_file_with_fast_tests():
     assert not any(map(is_slow, functions_in("tests/compat/test_surface.py")))
-    used = set(ENTRY_POINTS)
-    for folder in ("unit", "congruence", "compat", "sim"):
+    used = set()
+    for folder in ("unit", "models", "integration", "compat", "sim"):
         for path in (ROOT / "tests" / folder).rglob("test_*.py"):
             if not all(map(is_slow, functions_in(str(path.relative_to(ROOT))))):
                 used.update(re.findall(r"\bpaceline[._]\w+", path.read_text()))

@@ -6,8 +6,8 @@ from paceline.common.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate
 from paceline.common.types.messages import GRAMMAR, TokenSource
 from paceline.common.types.params import Grammar, GrammarKind
 
-from tests.contract.harness import MAX_STEPS, params, random_prompt
-from tests.contract.suite import SEEDED
+from tests.engine_contract.harness import MAX_STEPS, params, random_prompt
+from tests.engine_contract.suite import SEEDED
 from tests.vllm.kit import K
 
 CREDIT = 64

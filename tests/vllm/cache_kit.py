@@ -24,12 +24,12 @@ from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
 from paceline.verifier.tiers.chain import Chain
 from paceline.vllm_adapter import loading
 
-from tests.redis_servers import redis_client, run_command
+from tests.support.redis_servers import redis_client, run_command
+from tests.support.waiting import PATIENCE_S, bounded, until
 from tests.unit.verifier.round_engine_kit import in_thread
 from tests.unit.verifier.verifier_kit import opening, task
 from tests.unit.verifier.verifier_service_kit import batch
 from tests.vllm.kit import TINY, K, reference_tokens, save_tiny, verifier_config
-from tests.waiting import PATIENCE_S, bounded, until
 
 ARGS = ("--block-size=32", "--kv-cache-memory-bytes=33554432")
 WIDE = transformers.LlamaConfig(**{**TINY, "num_hidden_layers": 4, "num_key_value_heads": 4}, head_dim=128)

@@ -13,7 +13,7 @@ from paceline.speculation.step_shape import StepPrices, StepProfile
 from paceline.verifier.assembly import LoadedRoundEngine, build_grammar_compiler
 from paceline.verifier.model_files import read_projectors
 
-from tests.congruence.engine_tiny import tiny_model
+from tests.models.engine_tiny import tiny_model
 from tests.unit.verifier.round_engine_kit import finished
 from tests.vllm.cpu_settings import CPU_ARGS
 

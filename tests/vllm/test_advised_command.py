@@ -15,8 +15,8 @@ from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.entrypoints.cli.serve import ServeSubcommand
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-from tests.unit.advisor.emit_kit import CHECKPOINTS, K, emitted, noted_commands, shell_words
 from tests.unit.drafters import eagle_kit, hidden_kit
+from tests.unit.evaluation.advisor.emit_kit import CHECKPOINTS, K, emitted, noted_commands, shell_words
 
 
 @pytest.fixture(scope="module")

@@ -8,12 +8,12 @@ import torch
 from paceline.engine.round_engine import EngineFailed
 from paceline.engine.round_probe import runs_ahead_correctly
 
-from tests.contract.harness import Harness, params, random_prompt
-from tests.contract.suite import SEEDED
+from tests.engine_contract.harness import Harness, params, random_prompt
+from tests.engine_contract.suite import SEEDED
+from tests.support.waiting import PATIENCE_S
 from tests.vllm.async_suite import accepted_counts, run_on_credit
 from tests.vllm.kit import K, load_here, save_tiny, verifier_config
 from tests.vllm.test_models import DEEPSEEK, MAMBA2
-from tests.waiting import PATIENCE_S
 
 
 @contextmanager

@@ -22,9 +22,9 @@ from tests.e2e.hosting import KILLABLE, PATIENT, hosted_cluster, logs_on_failure
 from tests.e2e.programs import paceline
 from tests.e2e.responses import only_request_placement
 from tests.e2e.test_metrics import scrape, sum_samples
+from tests.support.waiting import PATIENCE_S, until
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.kit import K, reference_tokens
-from tests.waiting import PATIENCE_S, until
 
 DRAFT_LAYERS = 28  # of 30, so that some drafts are accepted and some are not
 BLOCK_SIZE = 32

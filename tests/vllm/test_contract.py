@@ -12,8 +12,8 @@ from paceline.engine.round_engine import BatchUpdate, Grant, NewRequest
 from paceline.verifier.feeds import FeatureRange
 from torch.nn.functional import rms_norm
 
-from tests.contract.harness import CONTEXT, KV_TOKENS, STEP_TOKENS, Harness, params, random_prompt, save_target
-from tests.contract.suite import SEEDED, VerifierContract, assert_acceptance_as_predicted
+from tests.engine_contract.harness import CONTEXT, KV_TOKENS, STEP_TOKENS, Harness, params, random_prompt, save_target
+from tests.engine_contract.suite import SEEDED, VerifierContract, assert_acceptance_as_predicted
 from tests.unit.drafters.hidden_folder import demo_drafter, demo_eagle
 from tests.vllm.async_suite import AsyncScheduling
 from tests.vllm.kit import K, load_here, verifier_config

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 from paceline.common.types.messages import HEAD
 
-from tests.contract.harness import CONTEXT, Harness, params, random_prompt
+from tests.engine_contract.harness import CONTEXT, Harness, params, random_prompt
 from tests.vllm.async_suite import CREDIT, send_tree
 from tests.vllm.head_kit import save_dflash
 from tests.vllm.kit import K, load_here, verifier_config

@@ -11,9 +11,9 @@ from paceline.local.cluster import ClusterSpec
 from paceline_client import AsyncClient, Speculation
 
 from tests.e2e.hosting import PATIENT, hosted_cluster, logs_on_failure
+from tests.support.waiting import until
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.kit import TINY, K, reference_tokens, save_tiny
-from tests.waiting import until
 
 PROMPT = list(range(40, 60))
 LENGTH = {"max_tokens": 24, "ignore_eos": True}

@@ -16,7 +16,7 @@ from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheLayerConfig, Manage
 
 from bench.cache.conversation.published import CONFIGS
 from tests.deploy import helm
-from tests.unit.cli.gpu_kit import qwen3_config
+from tests.unit.local.gpu_kit import qwen3_config
 from tests.vllm.test_examples import vllm_verifiers
 
 TOLERANCE = 0.1

@@ -7,8 +7,8 @@ import sys
 from paceline.evaluation.advisor.gpu_costs import read_gpu_report
 
 from tests.e2e.hosting import PATIENT
+from tests.support.waiting import PATIENCE_S
 from tests.vllm.head_kit import save_dspark, save_hybrid_mtp
-from tests.waiting import PATIENCE_S
 
 
 def run_script(*options):

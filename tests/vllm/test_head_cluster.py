@@ -9,15 +9,15 @@ from paceline.engine.loader.identity import fingerprint
 from paceline.local.cluster import ClusterSpec
 from paceline_client import AsyncClient, Speculation, TokenSource
 
-from tests.contract.harness import params, random_prompt
 from tests.e2e.hosting import KILLABLE, PATIENT, hosted_cluster, logs_on_failure
 from tests.e2e.programs import paceline
 from tests.e2e.responses import only_request_placement
 from tests.e2e.test_metrics import scrape, sum_samples
+from tests.engine_contract.harness import params, random_prompt
+from tests.support.waiting import until
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.head_kit import save_eagle3, save_mtp
 from tests.vllm.kit import reference_tokens
-from tests.waiting import until
 
 PROMPT = random_prompt(1)
 HOT = {"temperature": 5.0, "seed": 3}  # the head is then rarely right

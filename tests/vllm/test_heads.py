@@ -9,7 +9,7 @@ from paceline.common.types.params import Grammar, GrammarKind
 from paceline.vllm_adapter.widths import captured_batch_sizes
 
 from bench.vllm_engine.agents.device import as_characters, look_up
-from tests.contract.harness import CONTEXT, MAX_STEPS, STEP_TOKENS, Harness, params, random_prompt
+from tests.engine_contract.harness import CONTEXT, MAX_STEPS, STEP_TOKENS, Harness, params, random_prompt
 from tests.vllm.async_suite import offer, send_tree
 from tests.vllm.graphs import captured_head_lengths, gets_full_graph, head_dispatchers
 from tests.vllm.head_kit import save_dspark, save_eagle3, save_mtp

@@ -6,11 +6,11 @@ from paceline.common.types.messages import HEAD
 from paceline.local.cluster import ClusterSpec
 from paceline_client import AsyncClient, Speculation
 
-from tests.congruence.image_cases import *  # noqa: F403
-from tests.congruence.image_cases import ask, cached_tokens, require_reference
-from tests.congruence.vision_kit import as_request, noise, save_qwen, save_smolvlm, user
 from tests.e2e.hosting import KILLABLE, PATIENT, hosted_cluster, logs_on_failure
-from tests.http_clients import plain_http_client
+from tests.integration.image_cases import *  # noqa: F403
+from tests.integration.image_cases import ask, cached_tokens, require_reference
+from tests.models.vision_kit import as_request, noise, save_qwen, save_smolvlm, user
+from tests.support.http_clients import plain_http_client
 from tests.vllm.cpu_settings import CPU_ARGS
 
 

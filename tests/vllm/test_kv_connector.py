@@ -14,12 +14,12 @@ from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 
 from tests.acceptance.cache_faults.faults import RedisUnderTest
-from tests.redis_servers import MAX_BYTES, redis_server
-from tests.unit.runtime.main_kit import start, stop_worker
+from tests.support.redis_servers import MAX_BYTES, redis_server
+from tests.support.waiting import PATIENCE_S, until
+from tests.unit.common.runtime.main_kit import start, stop_worker
 from tests.vllm.cache_kit import ARGS, WIDE, Client, new_verifier, start_target, store_records, stored_records
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.kit import K
-from tests.waiting import PATIENCE_S, until
 
 BLOCK = 64  # tokens in 1 MiB: two pages
 

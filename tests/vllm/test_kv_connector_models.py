@@ -8,12 +8,12 @@ import transformers
 from paceline.common.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX
 from paceline.verifier.tiers.chain import links_of
 
-from tests.redis_servers import redis_server
+from tests.support.redis_servers import redis_server
+from tests.support.waiting import until
 from tests.unit.verifier.verifier_kit import opening
 from tests.vllm.cache_kit import new_verifier, start_saved, start_target, store_records, stored_records, tokens_of
 from tests.vllm.head_kit import TinyHead, save_eagle3, save_hybrid_mtp, save_mtp
 from tests.vllm.kit import TINY, save_tiny
-from tests.waiting import until
 
 pytestmark = pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # imported for vLLM's heads
 

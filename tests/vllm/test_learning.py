@@ -4,7 +4,7 @@ import json
 from vllm.distributed import cleanup_dist_env_and_memory
 
 from tests.e2e.learning import check_a_draft_model_is_fine_tuned, check_a_first_drafter_is_learned
-from tests.unit.learner.draft_models import check_a_version_comes_and_goes
+from tests.unit.training.learner.draft_models import check_a_version_comes_and_goes
 from tests.vllm.cpu_settings import CPU_ARGS
 
 

@@ -17,8 +17,8 @@ from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.round_engine import BatchUpdate, Grant, NewRequest
 from paceline.vllm_adapter import loading
 
+from tests.support.waiting import PATIENCE_S
 from tests.vllm.kit import TINY, K, reference_tokens, save_tiny, verifier_config
-from tests.waiting import PATIENCE_S
 
 BLOCK_SIZE = 32
 FILLER = VOCAB_SIZE - 1

@@ -15,7 +15,7 @@ from paceline.engine.sampling.sampler import NOT_FINITE
 from paceline.vllm_adapter.non_finite import flag_rows
 from safetensors.torch import load_file, save_file
 
-from tests.host_syncs import host_syncs
+from tests.support.host_syncs import host_syncs
 from tests.unit.draft.draft_kit import session
 from tests.unit.verifier.verifier_kit import opening
 from tests.vllm import test_draft_model as drafts

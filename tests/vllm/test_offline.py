@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
+from tests.support.waiting import PATIENCE_S
 from tests.vllm.kit import save_tiny
-from tests.waiting import PATIENCE_S
 
 VERIFIER = """
 from paceline.engine.loader.resolver import LocalModel

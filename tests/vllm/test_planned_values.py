@@ -11,7 +11,7 @@ from tests.deploy.helm import rendered
 from tests.deploy.plan_kit import DSPARK, EAGLE3, EIGHT_B, SEVENTY_B, WITH_HEAD
 from tests.deploy.plan_kit import site_fixture as site_fixture  # noqa: PLC0414
 from tests.deploy.test_vllm_pools import GPU
-from tests.unit.cli.gpu_kit import card
+from tests.unit.local.gpu_kit import card
 from tests.vllm.test_examples import vllm_verifiers
 
 

@@ -17,9 +17,9 @@ from paceline.common.types.params import SamplingParams
 from prometheus_client.parser import text_string_to_metric_families
 
 from bench.lib.ports import free_port
+from tests.support.waiting import FOREVER_S, PATIENCE_S, until_blocking
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.kit import K, reference_tokens, save_tiny
-from tests.waiting import FOREVER_S, PATIENCE_S, until_blocking
 
 PROMPTS = ([72, 101, 108, 108, 111], [*range(40, 60)])
 NUM_TOKENS = 16

@@ -14,10 +14,10 @@ from paceline.common.runtime.programs.process import parse_ready
 from paceline.common.types.errors import Unavailable
 from paceline.verifier.assembly import load
 
+from tests.support.waiting import PATIENCE_S, until_blocking
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.head_kit import save_eagle3
 from tests.vllm.kit import save_tiny, verifier_config
-from tests.waiting import PATIENCE_S, until_blocking
 
 
 @contextmanager

@@ -28,13 +28,13 @@ from tests.deploy import helm
 from tests.deploy.helm import DEPLOY, containers, named, pod_specs
 from tests.deploy.pods import Pod, secret_files
 from tests.deploy.test_containers import wait_while_running
-from tests.mock_hub import mock_hub
-from tests.unit.cli.gpu_kit import card, write_nvidia_smi
+from tests.support.mock_hub import mock_hub
+from tests.support.waiting import PATIENCE_S, until, until_blocking
 from tests.unit.drafters.hidden_folder import demo_drafter, demo_eagle
+from tests.unit.local.gpu_kit import card, write_nvidia_smi
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.head_kit import save_mtp
 from tests.vllm.kit import TINY, reference_tokens, save_tiny
-from tests.waiting import PATIENCE_S, until, until_blocking
 
 pytestmark = pytest.mark.timeout(5 * PATIENCE_S)
 

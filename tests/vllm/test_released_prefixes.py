@@ -19,10 +19,10 @@ from paceline.vllm_adapter import loading
 from transformers import AutoModelForCausalLM
 
 from bench.lib.machine import ROOT
+from tests.support.waiting import PATIENCE_S
 from tests.unit.verifier.verifier_kit import opening
 from tests.vllm.cache_kit import ARGS, Target, new_verifier, start_saved, tokens_of
 from tests.vllm.kit import verifier_config
-from tests.waiting import PATIENCE_S
 
 pytestmark = [
     pytest.mark.skipif(version("vllm") != "0.35.0", reason="each release of vLLM has its own numerics class"),

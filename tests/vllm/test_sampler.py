@@ -18,8 +18,8 @@ from paceline.vllm_adapter.step_inputs import OPTIONS_KEY, RowMask, SamplerOptio
 from vllm import sampling_params
 from vllm.v1.worker.gpu.sample.logits_processor.interface import LogitsContext, LogitsProcRequestState
 
-from tests.host_syncs import host_syncs
-from tests.operators import OperatorLog
+from tests.support.host_syncs import host_syncs
+from tests.support.operators import OperatorLog
 from tests.unit.verifier.round_engine_kit import finished
 from tests.unit.verifier.test_verifier_grammars import REGEX
 from tests.vllm.kit import K, reference_tokens, save_tiny, verifier_config

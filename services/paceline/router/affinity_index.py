@@ -1,6 +1,6 @@
 """A Redis index of where routers have sent prompts, so that each prefers the verifier that has the prefix cached.
 
-An entry maps a prefix hash (``router.placement.affinity``, within a cache scope) to the last verifier's address. Only a few
+An entry maps a prefix hash (``placement.affinity``, within a cache scope) to the last verifier's address. Only a few
 prefixes of a prompt are indexed, each 1.5 times as long as the one before. Entries are hints: they count only for
 verifiers that this router knows, and a slow or unreachable index gives none.
 """

@@ -4,8 +4,8 @@ from collections.abc import Callable, Collection
 
 from paceline.common.config.router import RouterConfig
 from paceline.common.types.facts import RequestFact
-from paceline.router.audit import Auditor, config_hash, file_header
 from paceline.router.audit.writer import AuditWriter
+from paceline.router.auditor import Auditor, config_hash, file_header
 from paceline.router.guardrail_monitor import GuardrailMonitor
 from paceline.router.learning import LearningMonitor
 from paceline.router.rounds.counters import GuardrailStatus, OversightCounters

@@ -36,7 +36,7 @@ from paceline.common.types.requests import (
 )
 from paceline.common.types.workers import Side
 from paceline.router.affinity_index import AffinityIndex
-from paceline.router.audit import content_policy
+from paceline.router.auditor import content_policy
 from paceline.router.chat.formats import format_status
 from paceline.router.driver import Driver
 from paceline.router.generation import Generation, GenerationContext

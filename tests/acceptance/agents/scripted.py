@@ -19,8 +19,8 @@ from tests.acceptance.agents.scenarios import ANSWER, FIXED_SOURCE, IMAGE_FILE, 
 from tests.acceptance.agents.vocabulary import subword_tokenizer_files
 from tests.acceptance.agents.workspace import Workspace
 from tests.acceptance.clients.results import CheckResult
-from tests.scripted_model import MODEL_ID, Frontend, Script, scripted_cluster
-from tests.waiting import until
+from tests.support.scripted_model import MODEL_ID, Frontend, Script, scripted_cluster
+from tests.support.waiting import until
 
 IDLE_LIMIT_S = 4
 QUEUE_S = 3 * IDLE_LIMIT_S

@@ -7,7 +7,7 @@ from tokenizers import Tokenizer, pre_tokenizers, trainers
 from tokenizers.models import BPE
 
 from tests.acceptance.agents.guide import GUIDE
-from tests.scripted_model import tokenizer_files
+from tests.support.scripted_model import tokenizer_files
 
 NUM_TOKENS = 8192
 

@@ -15,7 +15,7 @@ from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
 from tests.e2e.hosting import HostedCluster
-from tests.waiting import running, until
+from tests.support.waiting import running, until
 
 SelectPids = Callable[[HostedCluster], Awaitable[list[int]]]
 """Selects the processes that a fault hits, at the moment of injection."""

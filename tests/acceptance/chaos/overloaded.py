@@ -25,8 +25,8 @@ from tests.acceptance.overload.leftovers import check_idle, check_reservations
 from tests.acceptance.overload.service import Service
 from tests.acceptance.soak.findings import bugs_in, check_none
 from tests.e2e.hosting import HostedCluster
-from tests.http_clients import plain_http_client
-from tests.waiting import until
+from tests.support.http_clients import plain_http_client
+from tests.support.waiting import until
 
 SESSION_TTL_S = 30  # only this releases a session whose router was killed just after opening it
 RECONNECT_S = 2.0  # after a recovery, for the backoff of the clients' gRPC channel

@@ -43,7 +43,7 @@ from tests.acceptance.clients.gateway import nginx
 from tests.acceptance.clients.results import CheckResult, print_table
 from tests.acceptance.status_lines import status_lines
 from tests.e2e.programs import up
-from tests.scripted_model import MODEL_ID, Script, scripted_cluster
+from tests.support.scripted_model import MODEL_ID, Script, scripted_cluster
 
 EXAMPLES = Path(__file__).with_name("examples")
 TOOL_LOOPS = Path(__file__).with_name("tool_loops")

@@ -5,7 +5,7 @@ import shutil
 import socket
 from contextlib import asynccontextmanager
 
-from tests.waiting import until
+from tests.support.waiting import until
 
 CONFIG = """
 daemon off;

@@ -13,7 +13,7 @@ from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 
 from tests.acceptance.hostile.payloads import Endpoint, WorkerInfo
 from tests.acceptance.hostile.sender import ClusterEndpoints
-from tests.waiting import running
+from tests.support.waiting import running
 
 _TRACEBACK_HEADER = "Traceback (most recent call last):"
 _EXCEPTION_LINE = re.compile(r"(?:\w+\.)*\w*(?:Error|Exception|Interrupt)\b")

@@ -9,7 +9,7 @@ import psutil
 from paceline.engine.loader.resolver import DEMO_MODEL_ID
 from paceline_client import Client
 
-from tests.waiting import until_blocking
+from tests.support.waiting import until_blocking
 
 Bars = dict[str, bool]
 REAL_MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"  # its automatic draft is the demo model

@@ -16,7 +16,7 @@ from tests.acceptance.images_test import checks
 from tests.acceptance.images_test.build import Image
 from tests.acceptance.images_test.sandbox import bubblewrap, hub_access
 from tests.deploy.helm import ToolError
-from tests.waiting import FOREVER_S, PATIENCE_S
+from tests.support.waiting import FOREVER_S, PATIENCE_S
 
 LABEL = "one container"
 

@@ -11,7 +11,7 @@ from datetime import datetime
 from tests.deploy import helm
 from tests.deploy.helm import Object
 from tests.node.control import Node
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 Bars = dict[str, bool]
 POLL_S = 1.0  # each poll starts kubectl

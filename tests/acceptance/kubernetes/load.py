@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.acceptance.kubernetes.cluster import Cluster, wait_for
 from tests.deploy.helm import ROOT, Object, ToolError
 from tests.node.images import app_version
-from tests.waiting import FOREVER_S
+from tests.support.waiting import FOREVER_S
 
 POD = "clients"
 SOURCES = ("tests/acceptance/kubernetes/clients.py", "tests/acceptance/chaos/probes.py")

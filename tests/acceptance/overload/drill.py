@@ -8,7 +8,7 @@ from functools import partial
 from bench.lib import stats
 from tests.acceptance.overload.calls import MAX_CHOICES, Call, Caller, Outcome, Send
 from tests.acceptance.overload.service import FALLBACK, PRIMARY, ROUTE, VERIFIER_SESSIONS, Service, status_of
-from tests.waiting import bounded, until
+from tests.support.waiting import bounded, until
 
 ENDLESS_TOKENS = 12_000  # outlasts the drill; a verifier's KV cache holds two such requests
 

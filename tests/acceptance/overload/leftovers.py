@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.acceptance.overload.calls import PROMPT, REQUEST_ID_PREFIX
 from tests.acceptance.overload.service import ADMIN_KEY, API_KEY, PRIMARY, TOKEN_BUDGET, Service, bearer, write_private
 from tests.acceptance.soak.findings import check_none
-from tests.http_clients import plain_http_client
+from tests.support.http_clients import plain_http_client
 
 SETTLE_S = 60.0  # gauges are refreshed periodically, and a killed router's reservations lapse after 10 s
 POLL_S = 0.5

@@ -9,8 +9,8 @@ from typing import Any
 
 import httpx
 
-from tests.http_clients import plain_http_client
-from tests.waiting import until
+from tests.support.http_clients import plain_http_client
+from tests.support.waiting import until
 
 MODEL = "fake:step_ms=50,eos=0"  # of both model ids, so that a fallback gives the same text
 PRIMARY = "scarce"

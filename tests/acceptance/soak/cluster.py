@@ -20,12 +20,12 @@ from paceline.local.child import Child, ProcessSpec
 
 from bench.lib.checkout import RELEASE, checkout_environment
 from bench.lib.machine import ROOT
-from tests import redis_deployments as deployments
 from tests.acceptance.chaos.probes import DEADLINE_S
 from tests.acceptance.overload import service as overload
 from tests.acceptance.soak import heap, workload
 from tests.compat.releases import unpack_release
-from tests.waiting import until
+from tests.support import redis_deployments as deployments
+from tests.support.waiting import until
 
 ROLES = ("verifier", "draft", "router")  # in the order of an upgrade
 ROUTER_DRAIN_S = 0.2  # shorter than many responses, so that a drain cuts some off

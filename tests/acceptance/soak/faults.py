@@ -13,9 +13,9 @@ from bench.lib.progress import log_elapsed
 from tests.acceptance.chaos.faults import signal_all
 from tests.acceptance.chaos.probes import DEADLINE_S
 from tests.acceptance.soak.cluster import ROLES, Cluster, Member
-from tests.redis_deployments import Fault as RedisFault
-from tests.redis_deployments import Sentinels
-from tests.waiting import running, until
+from tests.support.redis_deployments import Fault as RedisFault
+from tests.support.redis_deployments import Sentinels
+from tests.support.waiting import running, until
 
 KILL, PAUSE, DRAIN, UPGRADE = "kill -9", "pause", "drain", "upgrade"
 REDIS = "Redis primary"

@@ -11,7 +11,7 @@ import psutil
 
 from bench.lib import stats
 from tests.acceptance.soak.cluster import Cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 MAX_GROWTH_PERCENT = 5
 SAMPLE_INTERVAL_S = 5.0

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from bench.lib import stats
 from tests.acceptance.soak.probe import sitecustomize as probe
-from tests.waiting import until
+from tests.support.waiting import until
 
 NUM_OWNERS = 5
 # The cluster makes these tables small enough to fill in the first half. See docs/design/failures.md.

@@ -13,7 +13,7 @@ from tests.acceptance.overload.calls import REQUEST_ID_PREFIX
 from tests.acceptance.soak.findings import check_none
 from tests.acceptance.soak.traffic import Exchange, Outcome
 from tests.acceptance.soak.workload import CAPPED, PINNED, ROAMING
-from tests.redis_deployments import Node
+from tests.support.redis_deployments import Node
 
 Counts = Counter[str]
 _COLUMNS = ("responses", "input_tokens", "output_tokens")

@@ -15,7 +15,7 @@ from tests.acceptance.traces.jaeger import Jaeger
 from tests.acceptance.traces.serving import Chat, busy_verifier, chat, kill_busy_verifier, traced_cluster
 from tests.acceptance.traces.ui import jaeger_ui
 from tests.e2e.hosting import HostedCluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 CLUSTER = ClusterSpec(model="fake:step_ms=8,row_ms=0.4,order=6,eos=0", verifiers=2)
 OUTPUT_TOKENS = 128

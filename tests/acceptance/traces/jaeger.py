@@ -17,7 +17,7 @@ from bench.lib.machine import ROOT
 from bench.lib.ports import LOOPBACK, free_port
 from bench.lib.tether import tethered
 from tests.acceptance.traces.relay import Relay, relaying
-from tests.waiting import PATIENCE_S, until_blocking
+from tests.support.waiting import PATIENCE_S, until_blocking
 
 SERVICE = "paceline-router"
 # These cannot be turned off, and would otherwise take fixed ports on every interface.

@@ -24,8 +24,8 @@ from bench.serving.pace.clients import Answer, http_chats
 from bench.serving.pace.clusters import Endpoint, endpoint_of
 from bench.serving.pace.serve import short_chat
 from tests.acceptance.traces.jaeger import Jaeger, shipped_max_traces
-from tests.http_clients import plain_http_client
-from tests.waiting import PATIENCE_S
+from tests.support.http_clients import plain_http_client
+from tests.support.waiting import PATIENCE_S
 
 MODEL = "fake:step_ms=8,order=6"
 STREAMS = 64

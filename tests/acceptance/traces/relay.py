@@ -17,7 +17,7 @@ from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 from paceline.telemetry import names
 
 from bench.lib.otlp_collector import ReceivedSpan, decode_attributes, decode_spans
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 _to_json = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
 

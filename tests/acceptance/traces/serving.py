@@ -11,7 +11,7 @@ from bench.lib.arguments import LONG_DRAFT_DEADLINE
 from bench.lib.chat_stream import stream_chat
 from tests.acceptance.traces.jaeger import Jaeger
 from tests.e2e.hosting import HostedCluster, hosted_cluster
-from tests.http_clients import plain_http_client
+from tests.support.http_clients import plain_http_client
 
 ANSWER_TOKENS = 2000
 MAX_SPANS = 60  # of such an answer

@@ -12,7 +12,7 @@ from bench.lib.machine import ROOT
 from bench.lib.ports import LOOPBACK
 from tests.acceptance.traces.jaeger import SERVICE, Jaeger
 from tests.e2e.browser import chromium
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 WIDTH, HEIGHT = 1680, 768
 # Icons would be empty boxes without their font, and times over a minute would wrap into the first row.

@@ -21,7 +21,7 @@ from tests.acceptance.traces.serving import (
 )
 from tests.acceptance.traces.ui import JaegerUi, jaeger_ui
 from tests.e2e.hosting import HostedCluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 PROMPT = "Write a long story about a lighthouse keeper and the harbour town below."
 OPTIONS = {"temperature": 0.8, "speculation": {"mode": "fixed", "max_draft_tokens": 3, "drafter": "dspark"}}

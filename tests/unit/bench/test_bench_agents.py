@@ -19,8 +19,8 @@ from tests.acceptance.agents.real_model import TASKS, Turn, is_solved
 from tests.acceptance.agents.recorder import Exchange, listening, recording
 from tests.acceptance.agents.reuse import Reuse, measure_reuse
 from tests.acceptance.agents.workspace import SOURCE, Workspace
+from tests.support.waiting import PATIENCE_S, until
 from tests.unit.documentation.pages import ROOT
-from tests.waiting import PATIENCE_S, until
 
 PARSERS = {".json": json.loads, ".toml": tomllib.loads, ".yml": yaml.safe_load}
 

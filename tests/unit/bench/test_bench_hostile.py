@@ -24,7 +24,7 @@ from tests.acceptance.hostile.cluster import HealthMonitor
 from tests.acceptance.hostile.mix import GENERATORS, choose_generator, hostile_request, valid_request
 from tests.acceptance.hostile.payloads import Endpoint, GrpcRequest, RawRequest, RequestGenerator, WorkerInfo
 from tests.acceptance.hostile.sender import classify_response
-from tests.scripts.test_rounds import Router
+from tests.unit.router.rounds.test_transcripts import Router
 
 NO_WORKERS = WorkerInfo()
 

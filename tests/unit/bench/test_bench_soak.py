@@ -21,7 +21,7 @@ from tests.acceptance.soak.faults import UPGRADE, plan_faults
 from tests.acceptance.soak.growth import Footprint, check_growth
 from tests.acceptance.soak.traffic import Exchange, Outcome
 from tests.acceptance.soak.usage import is_billed_correctly
-from tests.waiting import until
+from tests.support.waiting import until
 
 ROUTER = Member("router", ReadyLine("router", "", 0, "", ""))
 REQUEST = replace(workload.make_request(0, 0), api=workload.SDK_GENERATE, max_tokens=8, num_choices=1, temperature=0.8)

@@ -13,7 +13,7 @@ from bench.cache.scale.fill_folder import fill_folder, make_record
 from bench.cache.scale.fill_index import FIRST_NUMBER, fill_index, location_of
 from bench.cache.scale.fill_target_cache import SAMPLE_BYTES, SPEC, fill_target_cache, make_sample
 from bench.cache.scale.keys import make_keys
-from tests.redis_servers import program, redis_client
+from tests.support.redis_servers import program, redis_client
 
 
 def contents(folder: Path, pattern: str = "*") -> dict[str, bytes]:

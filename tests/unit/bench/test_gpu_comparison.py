@@ -10,7 +10,7 @@ from bench.vllm_engine.gpu.__main__ import make_parser
 from bench.vllm_engine.gpu.timing import NO_DRAFTS, PLAIN, compare
 from bench.vllm_engine.gpu.verdicts import Verdicts, conclude
 from bench.vllm_engine.servers import describe_backends
-from tests.unit.cli.gpu_kit import card, write_nvidia_smi
+from tests.unit.local.gpu_kit import card, write_nvidia_smi
 
 
 @pytest.mark.parametrize(("few", "many", "met"), [(96, 960, True), (94, 2000, False), (200, 940, False)])

@@ -11,7 +11,7 @@ from paceline.common.runtime.programs.process import ADDRESS_PREFIX, READY_PREFI
 from paceline.v1 import common_pb2, generation_pb2
 from paceline.v1.generation_pb2_grpc import GenerationServiceServicer, add_GenerationServiceServicer_to_server
 
-from tests.waiting import FOREVER_S
+from tests.support.waiting import FOREVER_S
 
 ACCEPTED, CORRECTED, BONUS, TARGET_ONLY = 1, 2, 3, 4
 

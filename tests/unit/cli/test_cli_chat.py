@@ -14,8 +14,8 @@ from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.v1 import generation_pb2
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, until_blocking
 from tests.unit.cli.cli_scripted import ACCEPTED, Scripted, default_script, started, tokens
-from tests.waiting import FOREVER_S, PATIENCE_S, until_blocking
 
 TEXT = "One two three four five six\n"
 

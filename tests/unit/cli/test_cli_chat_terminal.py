@@ -11,9 +11,9 @@ import pytest
 from paceline.common.runtime.machine.ports import Reservation
 from paceline.common.terminal.blocks import is_open_block, message_in
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.cli.test_cli_controls import script as hostile_script
-from tests.waiting import PATIENCE_S
 
 PROMPT = b"\x1b[?2004h"  # the editor turns bracketed paste on once it reads keys
 CODE = "/* sum */\n\tint a;\n\n/quit"

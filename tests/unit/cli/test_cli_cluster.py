@@ -16,8 +16,8 @@ from paceline.local.child import NEVER, ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster, LocalWorkers
 from paceline.local.spec import SHIPPED, Configurations
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, POLL_S, bounded, until
 from tests.unit.cli.cli_scripted import service_commands
-from tests.waiting import FOREVER_S, PATIENCE_S, POLL_S, bounded, until
 
 
 def spec_of(tmp_path: Path, **fields: Any) -> ClusterSpec:

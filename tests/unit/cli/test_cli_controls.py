@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.common.terminal.controls import escape_controls
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.cli.cli_scripted import ACCEPTED, Scripted, completed, started, tokens
-from tests.waiting import PATIENCE_S
 
 PIECES = ["a\x1b", "]0;T\x07\x1b[", "2J\x1b[31m\x9b\u202e\rb"]
 

@@ -12,8 +12,8 @@ from paceline.cache.targets.layout import INDEX_RECORD, SampleShape
 from paceline.cache.targets.plan import DEEPSPEC_SOURCE, DatasetPlan
 from paceline.cli.main import paceline
 
-from tests.unit.training.target_cache_kit import SPEC, sample
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
+from tests.unit.cache.targets.target_cache_kit import SPEC, sample
 
 
 def run(*arguments: object) -> Result:

@@ -9,8 +9,8 @@ from click.testing import CliRunner, Result
 from paceline.cache.targets import TargetCacheWriter, seal
 from paceline.cli.main import paceline
 
-from tests.redis_servers import redis_server
-from tests.unit.training.target_cache_kit import SPEC, sample
+from tests.support.redis_servers import redis_server
+from tests.unit.cache.targets.target_cache_kit import SPEC, sample
 
 pytestmark = pytest.mark.e2e
 LENGTHS = (5, 9, 2, 4)

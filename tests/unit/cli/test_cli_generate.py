@@ -17,8 +17,8 @@ from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
 from paceline.v1 import generation_pb2
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S
 from tests.unit.cli.cli_scripted import ACCEPTED, Scripted, started, tokens
-from tests.waiting import FOREVER_S, PATIENCE_S
 
 TEXT = "One two three four five six"
 CLOSING = "τ 2.50 · accepted 38 % of drafted, 50 % of verified · 3 rounds"

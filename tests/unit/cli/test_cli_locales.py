@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.cli.cli_scripted import ACCEPTED, Scripted, completed, started, tokens
-from tests.waiting import PATIENCE_S
 
 TEXT = "Flüt – 海 🌊"
 LOCALES = {  # the encoding of the streams, and TEXT in it

@@ -16,7 +16,7 @@ from paceline.cli.operations import doctor
 from paceline.cli.operations.doctor import Check, Severity
 from paceline.engine.loader.resolver import demo_folder
 
-from tests.waiting import PATIENCE_S, bounded
+from tests.support.waiting import PATIENCE_S, bounded
 from tools.compat.commands import Delegated, run_cli
 
 

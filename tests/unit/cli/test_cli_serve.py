@@ -15,7 +15,7 @@ from paceline.engine.loader import resolver
 from paceline.local.memory import plan_memory
 from paceline.local.spec import ClusterSpec, Configurations
 
-from tests.unit.cli.gpu_kit import spec_of, write_qwen3
+from tests.unit.local.gpu_kit import spec_of, write_qwen3
 
 
 def test_lists_underscores_and_a_positional_model():

@@ -16,9 +16,9 @@ from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.run_folder import RunFolder
 from paceline.local.spec import Configurations
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, bounded, until, until_blocking, until_exited
 from tests.unit.cli.cli_scripted import service_commands
 from tests.unit.cli.test_cli_up import DRIVER, READY, up
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until, until_blocking, until_exited
 
 
 def scripted(tmp_path, **fields):

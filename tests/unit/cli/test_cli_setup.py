@@ -13,8 +13,8 @@ from paceline.common.terminal.errors import Failure, handle_cli_errors, require
 from paceline.common.types.errors import Unavailable
 from paceline.engine.loader.cache_folder import ensure_built
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.cli.cli_scripted import Scripted
-from tests.waiting import PATIENCE_S
 
 WITHOUT = """
 import sys

@@ -23,9 +23,9 @@ from paceline.common.types.workers import CacheUsage, TierCapacity
 from paceline.router.rounds.counters import OversightCounters
 from paceline.telemetry import metrics
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.router.rounds.test_rounds import played
-from tests.waiting import PATIENCE_S
 
 CACHE = [
     {"name": "memory", "place": "", "trouble": ""},

@@ -21,7 +21,7 @@ from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
 
-from tests.pki import Authority
+from tests.support.pki import Authority
 from tests.unit.router.scripted_router import ScriptedRouter
 
 CA = Authority()

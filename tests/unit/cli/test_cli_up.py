@@ -22,10 +22,10 @@ from paceline.common.types.errors import Unavailable
 from paceline.local.child import NEVER
 from paceline.local.cluster import ClusterSpec, LocalCluster
 
-from tests.redis_servers import program
-from tests.signals import ignoring
+from tests.support.redis_servers import program
+from tests.support.signals import ignoring
+from tests.support.waiting import PATIENCE_S, until, until_blocking, until_exited
 from tests.unit.cli.cli_scripted import TARGET_ONLY, Scripted, completed, service_commands, started, tokens
-from tests.waiting import PATIENCE_S, until, until_blocking, until_exited
 
 READY = re.compile(r"paceline ready http=(http://127\.0\.0\.1:\d+) grpc=(127\.0\.0\.1:\d+) logs=(\S+)\n")
 DRIVER = """

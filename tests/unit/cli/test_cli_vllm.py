@@ -23,9 +23,9 @@ from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import num_ranks
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES, TRIAL_VARIABLE, installed_release
 
+from tests.support.waiting import until_exited
 from tests.unit.cli.cli_scripted import Scripted, service_commands
-from tests.unit.cli.gpu_kit import install_vllm
-from tests.waiting import until_exited
+from tests.unit.local.gpu_kit import install_vllm
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from paceline.engine.backends.cpu import native
 from paceline.engine.loader import cache_folder, resolver
 from paceline.engine.loader.storage.weight_cache import WeightCache
 
-from tests.congruence.test_engine_gguf_blocks import write_quantised
+from tests.models.test_engine_gguf_blocks import write_quantised
+from tests.support.waiting import until_blocking
 from tests.unit.engine.test_weight_cache import save_model
-from tests.waiting import until_blocking
 
 
 @pytest.fixture(autouse=True)

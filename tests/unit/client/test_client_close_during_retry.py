@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 import pytest
 from paceline_client import AsyncClient, RetryPolicy, StreamClosedError
 
+from tests.support.waiting import FOREVER_S, bounded
 from tests.unit.client.test_client_scripted import Act, FakeRouter, Server
-from tests.waiting import FOREVER_S, bounded
 
 
 @asynccontextmanager

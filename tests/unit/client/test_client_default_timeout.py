@@ -11,7 +11,7 @@ from paceline_client._proto import generation_pb2
 from paceline_client._resume import RequestState
 from paceline_client._watchdog import CHECK_INTERVAL_S, MAX_SILENCE_S
 
-from tests.skipping_loop import SkippingLoop
+from tests.support.skipping_loop import SkippingLoop
 from tests.unit.client.test_client_resume import DIES, Clock, refusing
 from tests.unit.client.test_client_scripted import Act, AnyClient, FakeRouter, Server, assert_complete
 

@@ -4,8 +4,8 @@ import asyncio
 import subprocess
 import sys
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.client.test_client_scripted import TEXT, Act, FakeRouter, Server
-from tests.waiting import PATIENCE_S
 
 # It runs in a process of its own, where no loop has existed before.
 SCRIPT = """

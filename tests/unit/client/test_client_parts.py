@@ -14,7 +14,7 @@ from paceline_client import AsyncClient, AsyncStream, Client, InvalidRequestErro
 from paceline_client._options import GenerateOptions, build_request, check_timeout, check_traceparent
 from paceline_client._proto import common_pb2
 
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 
 def test_exports_are_the_public_names() -> None:

@@ -17,6 +17,7 @@ from paceline_client import (
 from paceline_client._proto import common_pb2, generation_pb2
 
 from bench.lib.ports import free_port
+from tests.support.waiting import FOREVER_S, bounded
 from tests.unit.client.test_client_scripted import (
     OUTPUT_TOKENS,
     PROMPT,
@@ -29,7 +30,6 @@ from tests.unit.client.test_client_scripted import (
     started,
     tokens_at,
 )
-from tests.waiting import FOREVER_S, bounded
 
 Code = grpc.StatusCode
 ACCEPTED = common_pb2.TOKEN_SOURCE_ACCEPTED

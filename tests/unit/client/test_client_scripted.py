@@ -14,7 +14,7 @@ import grpc
 from paceline_client import AsyncClient, AsyncStream, Chunk, Client, Generation, Model, Stream
 from paceline_client._proto import common_pb2, generation_pb2
 
-from tests.waiting import FOREVER_S
+from tests.support.waiting import FOREVER_S
 
 if TYPE_CHECKING:
     from typing import Self

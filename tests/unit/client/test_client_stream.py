@@ -27,6 +27,7 @@ from paceline_client import (
 from paceline_client._proto import common_pb2, generation_pb2
 from paceline_client.transport import describe_grpc_error
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines, until
 from tests.unit.client.test_client_scripted import (
     OUTPUT_TOKENS,
     PROMPT,
@@ -36,7 +37,6 @@ from tests.unit.client.test_client_scripted import (
     FakeRouter,
     Server,
 )
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines, until
 
 Code = grpc.StatusCode
 ACCEPTED = common_pb2.TOKEN_SOURCE_ACCEPTED

@@ -7,9 +7,9 @@ import pytest
 from paceline_client import AsyncClient, RetryPolicy, UnavailableError
 
 from bench.lib.ports import free_port
+from tests.support.waiting import PATIENCE_S, bounded, until
 from tests.unit.client.test_client_error_messages import nobody, web
 from tests.unit.client.test_client_scripted import Act, AnyClient, FakeRouter, Server, assert_complete
-from tests.waiting import PATIENCE_S, bounded, until
 
 both_clients = pytest.mark.parametrize("kind", ["sync", "async"])
 FEW_RETRIES = RetryPolicy(max_total_retries=5)

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from paceline.discovery import endpoint_slices, rollout
 
-from tests.kube_api import KubeApi, Object, kube_api
-from tests.waiting import FOREVER_S, bounded, until
+from tests.support.kube_api import KubeApi, Object, kube_api
+from tests.support.waiting import FOREVER_S, bounded, until
 
 READY, LOADING, TERMINATING = {"ready": True}, {"ready": False}, {"ready": False, "terminating": True}
 

@@ -13,11 +13,11 @@ from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.router.metrics import RouterMetrics
 from paceline.telemetry.registry import MetricRegistry
 
-from tests.redis_servers import redis_client, redis_server, run_command
+from tests.support.redis_servers import redis_client, redis_server, run_command
+from tests.support.waiting import FOREVER_S, until
 from tests.unit.draft.draft_service_kit import served
 from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier
-from tests.waiting import FOREVER_S, until
 
 ONE = Member(Side.DRAFT, "pod:7")
 

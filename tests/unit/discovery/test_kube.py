@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from paceline.discovery import kube
 
-from tests.kube_api import kubeconfig
-from tests.socket_servers import listening, self_signed
-from tests.waiting import bounded
+from tests.support.kube_api import kubeconfig
+from tests.support.socket_servers import listening, self_signed
+from tests.support.waiting import bounded
 
 HEADERS = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"
 

@@ -16,8 +16,8 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, bounded
 from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded
 
 PROMPT = (1, 2, 3, 1, 2)
 

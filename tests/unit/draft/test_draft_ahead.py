@@ -17,10 +17,10 @@ from paceline.engine.fake.engine import FakeOptions
 from paceline.speculation.tree_timing import TreeSchedule
 from paceline.telemetry.exposition import parse_samples
 
+from tests.support.waiting import bounded, until
 from tests.unit.draft.draft_kit import INCARNATION, RecordingEngine, opening, task
 from tests.unit.draft.draft_service_kit import batch, served
 from tests.unit.draft.tree_kit import MAX_RUNS, paths_of
-from tests.waiting import bounded, until
 
 PROMPT = (1, 2, 3)
 OPTIONS = FakeOptions(vocab_size=64, eos=0)

@@ -13,8 +13,8 @@ from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.grammar import Grammars, MatcherState
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.draft.draft_kit import INCARNATION, opening, task
-from tests.waiting import PATIENCE_S
 
 PROMPT = (1, 2, 3)
 SLOW = "ABCDEFGH"

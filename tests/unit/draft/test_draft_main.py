@@ -23,9 +23,9 @@ from paceline.engine.sampling.sampler import SAMPLER_VERSION
 from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, until, until_exited
+from tests.unit.common.runtime.main_kit import start, stop_worker, taken_port, wait_for_exit
 from tests.unit.draft.draft_kit import opening
-from tests.unit.runtime.main_kit import start, stop_worker, taken_port, wait_for_exit
-from tests.waiting import FOREVER_S, PATIENCE_S, until, until_exited
 
 
 def config(**values: Any) -> DraftConfig:

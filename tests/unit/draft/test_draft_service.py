@@ -12,9 +12,9 @@ from paceline.drafters.model import ModelDrafter
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 
+from tests.support.waiting import PATIENCE_S, bounded, until
 from tests.unit.draft.draft_kit import INCARNATION, RecordingEngine, opening, task
 from tests.unit.draft.draft_service_kit import PROMPT, GatedDrafter, batch, drafted, read, served
-from tests.waiting import PATIENCE_S, bounded, until
 
 
 async def test_sixteen_sessions_in_one_message_get_one_result_message() -> None:

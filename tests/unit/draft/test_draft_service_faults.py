@@ -12,9 +12,9 @@ from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 
+from tests.support.waiting import PATIENCE_S, bounded
 from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter, opening, task
 from tests.unit.draft.draft_service_kit import PROMPT, GatedDrafter, batch, drafted, read, served
-from tests.waiting import PATIENCE_S, bounded
 
 
 async def test_a_stream_belongs_to_one_router_and_survives_messages_of_others() -> None:

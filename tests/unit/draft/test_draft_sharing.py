@@ -10,8 +10,8 @@ from paceline.cache.prefixes.continuations import Continuation, ContinuationScop
 from paceline.common.redis_client import keyspace
 from paceline.draft.sharing import MAX_QUEUED_JOBS, MAX_SHARED_TOKENS, RedisHistory
 
-from tests.redis_servers import redis_client, redis_server
-from tests.waiting import FOREVER_S, PATIENCE_S, until
+from tests.support.redis_servers import redis_client, redis_server
+from tests.support.waiting import FOREVER_S, PATIENCE_S, until
 
 PROMPT = range(1, 101)
 COMPLETION = Continuation(make_context_digests(PROMPT), array("I", [98, 99, 100, *range(200, 260)]), 3)

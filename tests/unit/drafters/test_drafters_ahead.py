@@ -24,8 +24,8 @@ from paceline.engine.sampling.sampler import Row, sample
 from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.speculation.step_budget import StepBudget
 
-from tests.congruence.engine_tiny import configs, tiny_engine
-from tests.packed_drafts import path_after
+from tests.models.engine_tiny import configs, tiny_engine
+from tests.support.packed_drafts import path_after
 from tests.unit.draft.draft_kit import SAMPLED, RecordingEngine, session
 from tests.unit.draft.tree_kit import Trees, continuations, paths_of, random_commit
 

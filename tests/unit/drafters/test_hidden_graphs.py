@@ -19,8 +19,8 @@ from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.sampling.sampler import NO_TOKEN, Row, sample
 
-from tests.frozen_graphs import FrozenCapture
-from tests.operators import OperatorLog
+from tests.support.frozen_graphs import FrozenCapture
+from tests.support.operators import OperatorLog
 from tests.unit.drafters.eagle_kit import small_eagle
 from tests.unit.drafters.hidden_kit import CONFIG, VOCAB, assert_same_proposals, dflash, small_drafter
 from tests.unit.drafters.test_hidden_drafter import features, noise, session

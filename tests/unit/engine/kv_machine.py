@@ -1,6 +1,6 @@
 """A state machine that opens, grows, rolls back, resumes and frees sessions, and checks the content of their pages.
 
-Subclasses decide what a page stores: tokens here, a real model's KV entries in tests/congruence.
+Subclasses decide what a page stores: tokens here, a real model's KV entries in tests/models.
 """
 
 from abc import abstractmethod

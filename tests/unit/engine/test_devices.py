@@ -22,7 +22,7 @@ from paceline.engine.sampling.logprobs import compute_logprobs
 from paceline.engine.sampling.sampler import Row, probabilities, processed_logits, sample
 from torch import Tensor
 
-from tests.fake_device import CPU, FAKE_DEVICE, FakeDeviceMode
+from tests.support.fake_device import CPU, FAKE_DEVICE, FakeDeviceMode
 from tests.unit.draft.draft_kit import session
 from tests.unit.drafters.eagle_kit import small_eagle
 from tests.unit.drafters.hidden_kit import HIDDEN, assert_same_proposals, dflash, small_drafter

@@ -16,7 +16,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from bench.lib.small_cluster import small_cluster
 
-TEMPLATES = Path(__file__).parents[2] / "congruence/chat_templates"
+TEMPLATES = Path(__file__).parents[2] / "models/chat_templates"
 END_OF_TEXT, IM_END = "<|endoftext|>", "<|im_end|>"
 SPECIAL = [END_OF_TEXT, IM_END, "<|im_start|>", "<end_of_turn>", "<|end|>"]
 HARMONY = ["<|start|>", "<|channel|>", "<|message|>"]

@@ -16,10 +16,10 @@ from paceline.engine.loader.hub.client import Unreachable, connected
 from paceline.engine.loader.hub.ids import HubId
 from paceline.engine.loader.hub.progress import HubProgress
 
-from tests.congruence.engine_tiny import COMMON, configs, tiny_model
-from tests.congruence.gguf_kit import write_gguf
-from tests.mock_hub import TOKEN, mock_hub
-from tests.waiting import until_blocking
+from tests.models.engine_tiny import COMMON, configs, tiny_model
+from tests.models.gguf_kit import write_gguf
+from tests.support.mock_hub import TOKEN, mock_hub
+from tests.support.waiting import until_blocking
 
 CONFIG = {"config.json": configs()["llama"].to_json_string().encode()}
 SINGLE = CONFIG | {"model.safetensors": b"weights"}
@@ -43,7 +43,8 @@ def run(hub, tmp_path):
 
     def run_statement(name, statement=FETCH, **variables):
         script = (
-            "import sys; from paceline.engine.loader import resolver; from paceline.common.types.errors import PacelineError\n"
+            "import sys; from paceline.engine.loader import resolver\n"
+            "from paceline.common.types.errors import PacelineError\n"
             f"name = sys.argv[1]\ntry: {statement}\nexcept PacelineError as error: print(error)"
         )
         environment = {key: value for key, value in os.environ.items() if not key.startswith("HF_")}

@@ -23,8 +23,8 @@ from paceline.engine.loader.checkpoint.model_files import read_eos_token_ids
 from paceline.engine.loader.tokenizer import tokenizer_files
 from safetensors.torch import load_file, save_file
 
-from tests.congruence.engine_tiny import COMMON, configs, tiny_model
-from tests.waiting import until_blocking
+from tests.models.engine_tiny import COMMON, configs, tiny_model
+from tests.support.waiting import until_blocking
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from paceline.engine.probe import LONG_SPAN, check_invariance
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from tests.congruence.engine_tiny import VOCAB, configs, greedy_slice, plan, tiny_engine
+from tests.models.engine_tiny import VOCAB, configs, greedy_slice, plan, tiny_engine
 
 
 def test_logits_that_depend_on_the_batch_are_noticed() -> None:

@@ -8,7 +8,7 @@ from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8, quantise
 from torch import nn
 
-from tests.congruence.blocks_kit import gguf_values, random_blocks, stored
+from tests.models.blocks_kit import gguf_values, random_blocks, stored
 
 QUANTISERS = [PER_OUTPUT_INT8, FORMATS["Q8_0"], FORMATS["Q4_1"]]
 

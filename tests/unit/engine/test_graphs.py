@@ -5,7 +5,7 @@ import torch
 from paceline.engine.graphs import GraphedFunction, buckets
 from paceline.engine.transfer import index_tensor
 
-from tests.frozen_graphs import FrozenCapture
+from tests.support.frozen_graphs import FrozenCapture
 
 CPU = torch.device("cpu")
 

@@ -10,7 +10,7 @@ import pytest
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.loader import cache_folder
 
-from tests.congruence.engine_tiny import greedy_slice, plan, random_tokens
+from tests.models.engine_tiny import greedy_slice, plan, random_tokens
 from tests.unit.engine.test_weight_cache import save_model
 
 KILLED_BUILD = """

@@ -9,7 +9,7 @@ import torch
 from paceline.engine.loader.checkpoint.model_files import BLOCK_FORMATS
 from paceline.engine.loader.checkpoint.weights import MAX_MAPPED_EMBEDDING_BYTES, Weights
 
-from tests.congruence.blocks_kit import gguf_values, random_blocks
+from tests.models.blocks_kit import gguf_values, random_blocks
 
 WIDTH = 64
 ROWS = MAX_MAPPED_EMBEDDING_BYTES // WIDTH

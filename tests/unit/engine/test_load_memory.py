@@ -6,8 +6,8 @@ from paceline.common.runtime.programs.memory_guard import exit_before_oom
 from paceline.common.types.errors import InvalidRequest
 from paceline.engine.assembly import EngineSpec, load_engine
 
+from tests.support.waiting import until_blocking
 from tests.unit.engine.test_weight_cache import save_model
-from tests.waiting import until_blocking
 
 MIB = 1 << 20
 

@@ -16,10 +16,10 @@ from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.loader.tokenizer import end_token_ids, served_files
 from paceline.text.codec import TextCodec
 
-from tests.ollama_store import add_model
-from tests.scripted_model import Script, scripted_cluster, tokenizer_files
-from tests.unit.chat.kit import ASK, THOUGHT, chat
-from tests.unit.chat.test_base_models import BOS, with_bos
+from tests.support.ollama_store import add_model
+from tests.support.scripted_model import Script, scripted_cluster, tokenizer_files
+from tests.unit.router.chat.kit import ASK, THOUGHT, chat
+from tests.unit.router.chat.test_base_models import BOS, with_bos
 
 QWEN3 = {"temperature": 0.6, "top_k": 20, "top_p": 0.95}
 OLLAMA = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}

@@ -15,7 +15,7 @@ from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.tools.formats import FORMATS
 
-from tests.scripted_model import tokenizer_files
+from tests.support.scripted_model import tokenizer_files
 from tests.unit.engine.test_tool_grammar import random_schema
 from tests.unit.text.tool_samples import SAMPLES, TIDE, parse
 

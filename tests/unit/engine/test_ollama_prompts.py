@@ -14,11 +14,11 @@ from paceline.text.adaptation.probes import TOOL
 from paceline.text.chat import ChatTemplate
 from paceline.text.templates import CompiledTemplate
 
-from tests.ollama_store import add_model
-from tests.scripted_model import Script, scripted_cluster, tokenizer_files
+from tests.support.ollama_store import add_model
+from tests.support.scripted_model import Script, scripted_cluster, tokenizer_files
 from tests.unit.text.test_adaptation import FAIL, HABITS, source
 
-TEMPLATES = Path(__file__).parents[2] / "congruence" / "chat_templates"
+TEMPLATES = Path(__file__).parents[2] / "models" / "chat_templates"
 SYSTEM = {"role": "system", "content": "You are a harbour pilot. '{{ 1 }}' \\n $x\n%} 海 🌊"}
 OWN_SYSTEM = {"role": "system", "content": "Be brief."}
 HISTORY = [{"role": "user", "content": "Tide?"}, {"role": "assistant", "content": "High."}]

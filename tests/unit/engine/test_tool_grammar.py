@@ -15,7 +15,7 @@ from paceline.text.codec import TextCodec
 from paceline.text.tools.formats import FORMATS
 from paceline.text.tools.parser import ToolCallParser
 
-from tests.scripted_model import tokenizer_files
+from tests.support.scripted_model import tokenizer_files
 
 CITY: dict[str, Any] = {
     "$defs": {"city": {"enum": ["Oslo", "Rome"]}},

@@ -13,7 +13,7 @@ from paceline.engine.loader.storage.weight_cache import WeightCache
 from paceline.engine.prepare import TorchOptions, WarmStart
 from paceline.engine.torch_engine import TorchEngine
 
-from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_model
+from tests.models.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_model
 
 DATA = torch.arange(1000).to(torch.uint8)
 

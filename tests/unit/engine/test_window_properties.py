@@ -8,7 +8,7 @@ from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.sizes import MAX_DRAFTS, PAGE
 from paceline.engine.kv_cache.windows import WindowCapacity, WindowLimits
 
-from tests.congruence.engine_tiny import greedy_slice, plan
+from tests.models.engine_tiny import greedy_slice, plan
 
 BRANCH_TOKENS = 100
 

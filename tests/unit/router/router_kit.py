@@ -11,8 +11,8 @@ from paceline.common.types.requests import Committed, Completed, Event, Request,
 from paceline.router.router import Router
 from paceline.router.spans import RouterSpans
 
+from tests.support.waiting import PATIENCE_S, PATIENT_ROUTER, until
 from tests.unit.router.router_workers import Scripted, ScriptedDraft, ScriptedVerifier
-from tests.waiting import PATIENCE_S, PATIENT_ROUTER, until
 
 PROMPT = (97, 98, 99)
 

@@ -35,8 +35,8 @@ from paceline.v1 import draft_pb2_grpc as draft_grpc
 from paceline.v1 import verifier_pb2 as verifier
 from paceline.v1 import verifier_pb2_grpc as verifier_grpc
 
-from tests.agreement import agree
-from tests.waiting import until
+from tests.support.agreement import agree
+from tests.support.waiting import until
 
 VOCAB = 258
 CONTEXT = 4096

@@ -22,8 +22,8 @@ from paceline.verifier.native.block_cache import block_layout
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
 
 from bench.lib.small_cluster import serving
-from tests.skipping_loop import SkippingLoop
-from tests.waiting import PATIENCE_S, until
+from tests.support.skipping_loop import SkippingLoop
+from tests.support.waiting import PATIENCE_S, until
 
 STEP_TOKENS = 64
 NEVER_S = 1e6

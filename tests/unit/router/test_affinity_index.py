@@ -6,10 +6,10 @@ from itertools import count
 
 from paceline.router.affinity_index import AffinityIndex
 
-from tests import redis_servers
+from tests.support import redis_servers
+from tests.support.waiting import PATIENCE_S, until
 from tests.unit.router.router_kit import ask, cluster, collect, tokens_of
 from tests.unit.router.router_workers import ScriptedVerifier
-from tests.waiting import PATIENCE_S, until
 
 LONG = (97, 98, 99, 100) * 150
 

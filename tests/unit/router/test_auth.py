@@ -13,7 +13,7 @@ from paceline.common.types.errors import InvalidRequest, Unauthenticated
 from paceline.common.types.requests import Quota
 from paceline.router.tenants.auth import ANONYMOUS, OPEN, AllowedHosts, Caller, load_keys
 
-from tests.waiting import until
+from tests.support.waiting import until
 
 SECRET = "pk-live-12345678"
 DIGEST = hashlib.sha256(SECRET.encode()).hexdigest()

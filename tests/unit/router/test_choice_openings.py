@@ -7,9 +7,9 @@ import httpx
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
 
+from tests.support.waiting import bounded, until
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect
 from tests.unit.router.router_workers import ScriptedVerifier
-from tests.waiting import bounded, until
 
 
 async def test_a_wide_request_does_not_flood_the_verifier() -> None:

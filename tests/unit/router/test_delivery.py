@@ -17,14 +17,14 @@ from paceline.v1 import generation_pb2, generation_pb2_grpc
 from paceline_client import AsyncClient, StreamClosedError
 from paceline_client.transport import ROUNDS_KEY
 
-from tests.scripted_model import Script, scripted_cluster
-from tests.unit.chat.kit import ASK, CALL, THOUGHT, tool
+from tests.support.scripted_model import Script, scripted_cluster
+from tests.support.waiting import bounded, until
+from tests.unit.common.runtime.test_http_connections import served as served_http
+from tests.unit.router.chat.kit import ASK, CALL, THOUGHT, tool
 from tests.unit.router.router_kit import collect, tokens_of
 from tests.unit.router.routes.kit import WITH_FALLBACK, router, verifiers
 from tests.unit.router.scripted_router import Round, ScriptedRouter
 from tests.unit.router.tenants.kit import AMPLE, budgeted, charged, reported, resuming
-from tests.unit.runtime.test_http_connections import served as served_http
-from tests.waiting import bounded, until
 
 ANSWER = 'It is "100%d" at\nnoon.'
 OFF = {"mode": "off"}

@@ -28,9 +28,9 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
-from tests.http_clients import plain_http_client
+from tests.support.http_clients import plain_http_client
+from tests.support.waiting import PATIENCE_S, bounded, until
 from tests.unit.router.scripted_router import Round, ScriptedRouter
-from tests.waiting import PATIENCE_S, bounded, until
 
 KEYS = Keys({hashlib.sha256(key.encode()).hexdigest(): Caller(key) for key in ("alpha", "beta")})
 JSON = {"content-type": "application/json"}

@@ -9,10 +9,10 @@ import pytest
 from paceline.common.config.router import RouterConfig
 from paceline.common.types.response_ids import possible_request_ids
 
-from tests.http_clients import plain_http_client
-from tests.scripted_model import Script, running_replica, scripted_cluster, scripted_workers
-from tests.unit.chat.kit import ASK
-from tests.waiting import PATIENCE_S
+from tests.support.http_clients import plain_http_client
+from tests.support.scripted_model import Script, running_replica, scripted_cluster, scripted_workers
+from tests.support.waiting import PATIENCE_S
+from tests.unit.router.chat.kit import ASK
 
 PATH = "/v1/chat/completions"
 BODY = {"messages": ASK, "max_tokens": 2}

@@ -19,8 +19,8 @@ from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 from paceline_client.transport import ROUNDS_KEY
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines
 from tests.unit.router.scripted_router import MODEL, Round, ScriptedRouter
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines
 
 SECRET_DIGEST = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b"
 

@@ -24,10 +24,10 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
-from tests.http_clients import plain_http_client
-from tests.redis_servers import state_server
+from tests.support.http_clients import plain_http_client
+from tests.support.redis_servers import state_server
+from tests.support.waiting import PATIENCE_S, bounded, until
 from tests.unit.router.ingress_kit import CountingVerifier, counting_verifier
-from tests.waiting import PATIENCE_S, bounded, until
 
 MAX_TOKENS = 4000  # long enough to run until the verifier is set to finish
 STREAMS = 20

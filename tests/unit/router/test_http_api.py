@@ -18,9 +18,9 @@ from paceline.common.types.requests import Quota
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN, Caller, Keys
 
-from tests.http_clients import plain_http_client
+from tests.support.http_clients import plain_http_client
+from tests.support.waiting import bounded
 from tests.unit.router.scripted_router import ScriptedRouter
-from tests.waiting import bounded
 
 TEXT = "Once upon a time."
 

@@ -17,8 +17,8 @@ from paceline.router.tenants.auth import OPEN
 from paceline.text.pool import TextPool
 from starlette.requests import Request
 
+from tests.support.waiting import PATIENCE_S, bounded, until
 from tests.unit.router.scripted_router import ScriptedRouter
-from tests.waiting import PATIENCE_S, bounded, until
 
 COMPLETION = {"prompt": "x"}
 PATHS = ["/v1/completions", "/v1/chat/completions"]

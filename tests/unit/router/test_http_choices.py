@@ -11,9 +11,9 @@ from paceline.common.types.errors import Overloaded
 from paceline.common.types.messages import RoundStats, TokenSource, Verdict
 from paceline.common.types.requests import Chunk, Committed, Completed, Request, Started, StreamEvent
 
+from tests.support.waiting import bounded
 from tests.unit.router.scripted_router import MODEL, STOPPED, ScriptedRouter
 from tests.unit.router.test_http_api import TEXT, client_of
-from tests.waiting import bounded
 
 CHAT: list[Any] = [{"role": "user", "content": "hi"}]
 

@@ -11,8 +11,8 @@ from paceline.router.http.app import http_app
 from paceline.router.http.body import MAX_BODY_BYTES
 from paceline.router.tenants.auth import OPEN
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.router.scripted_router import ScriptedRouter
-from tests.waiting import PATIENCE_S
 
 JSON = {"content-type": "application/json"}
 

@@ -7,10 +7,10 @@ import httpx
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
 
+from tests.support.waiting import until
 from tests.unit.router.router_kit import ask, cluster
 from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier
 from tests.unit.router.scripted_router import ROUNDS, ScriptedRouter
-from tests.waiting import until
 
 
 async def chunks(path: str, **body: Any) -> list[dict[str, Any]]:

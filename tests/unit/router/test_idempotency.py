@@ -14,13 +14,13 @@ from paceline.router.http.storage.service import Storage
 from paceline.router.tenants.auth import ANONYMOUS, Caller, Keys, _digest
 from redis.asyncio import Redis
 
-from tests.http_clients import plain_http_client
-from tests.redis_servers import state_server
-from tests.scripted_model import Script, frontend, running_replica, scripted_cluster, scripted_workers
-from tests.unit.chat.kit import ASK
+from tests.support.http_clients import plain_http_client
+from tests.support.redis_servers import state_server
+from tests.support.scripted_model import Script, frontend, running_replica, scripted_cluster, scripted_workers
+from tests.support.waiting import until
+from tests.unit.router.chat.kit import ASK
 from tests.unit.router.routes.kit import key_of, router, verifiers
 from tests.unit.router.tenants.kit import charged, reported
-from tests.waiting import until
 
 CHAT = "/v1/chat/completions"
 BODY = {"messages": ASK, "temperature": 0}

@@ -14,7 +14,7 @@ from paceline.text.pool import TextPool
 from PIL import Image
 
 from bench.lib.pictures import file_of
-from tests.waiting import bounded, until
+from tests.support.waiting import bounded, until
 
 HEARTBEAT_TIMEOUT_S = 5.0
 SMALL, LARGE = file_of(Image.new("1", (96, 64))), file_of(Image.new("1", (2100, 2100)))

@@ -8,7 +8,7 @@ import openai
 import pytest
 from openai.types.responses import ResponseItemList
 
-from tests.scripted_model import MODEL_ID, Script, running_replica, scripted_workers
+from tests.support.scripted_model import MODEL_ID, Script, running_replica, scripted_workers
 
 MESSAGES = [{"role": "user", "content": "Tell me about the tides of the Humber. " * 8}]
 ARGUMENTS = {

@@ -9,11 +9,11 @@ from paceline.common.types.errors import Unavailable
 from paceline.common.types.requests import Committed, Resume, Started
 from paceline_client import AsyncClient, ConnectionLostError, RetryPolicy
 
-from tests.scripted_model import frontend
+from tests.support.scripted_model import frontend
+from tests.support.waiting import PATIENT_ROUTER, until
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, tokens_of
 from tests.unit.router.router_workers import FILES, ScriptedVerifier, VerifierScript, plain
 from tests.unit.router.routes import kit
-from tests.waiting import PATIENT_ROUTER, until
 
 REPLACED = "only with other weights or another tokenizer"
 NEW_WEIGHTS = {"fingerprint": "e" * 64, "numerics_class": "class-b"}

@@ -15,9 +15,9 @@ from paceline.router.metrics import RouterMetrics
 from paceline.router.tenants.auth import OPEN
 from paceline.telemetry.registry import MetricRegistry
 
+from tests.support.waiting import PATIENCE_S, bounded, until
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed
 from tests.unit.router.router_workers import ScriptedVerifier, VerifierScript
-from tests.waiting import PATIENCE_S, bounded, until
 
 
 @asynccontextmanager

@@ -16,12 +16,12 @@ from paceline.telemetry.provider import setup
 from paceline.telemetry.registry import MetricRegistry
 from paceline.telemetry.router_spans import OtelRouterSpans
 
+from tests.support.waiting import PATIENCE_S, bounded, until
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed, tokens_of
 from tests.unit.router.router_workers import ScriptedVerifier, VerifierScript, plain
 from tests.unit.router.routes import kit
 from tests.unit.router.test_overload import full_cluster, http_client
 from tests.unit.telemetry.telemetry_collector import collecting
-from tests.waiting import PATIENCE_S, bounded, until
 
 WAITS = pytest.mark.parametrize("max_sessions", [1, 8], ids=["for a slot", "for room"])
 TIMEOUT_S = 0.1

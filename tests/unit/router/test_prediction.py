@@ -11,10 +11,10 @@ from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline_client import InvalidRequestError
 
+from tests.support.waiting import until
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed
 from tests.unit.router.router_workers import CONTEXT, FILES, ScriptedDraft, ScriptedVerifier, VerifierScript, plain
 from tests.unit.router.routes.kit import WITH_FALLBACK, complete, router, verifiers
-from tests.waiting import until
 
 OUTPUT = plain(PROMPT, 20, 1)
 PREDICTED = bytes(OUTPUT).decode() + "12345"

@@ -7,10 +7,10 @@ import pytest
 from paceline.common.types.errors import DeadlineExceeded
 from paceline.engine.kv_cache.sizes import PAGE
 
-from tests.redis_servers import redis_server
+from tests.support.redis_servers import redis_server
+from tests.support.waiting import until
 from tests.unit.router.router_kit import collect, completed, tokens_of
 from tests.unit.router.stepped_kit import STEP_TOKENS, in_skipping_time, prompted, stepped_cluster
-from tests.waiting import until
 
 REQUEST = prompted(20, max_tokens=4)
 

@@ -9,9 +9,9 @@ from paceline.common.config.router import AuditConfig
 from paceline.common.types.errors import DeadlineExceeded
 from paceline.router.tenants.meter import Meter
 
+from tests.support.waiting import until
 from tests.unit.router.router_kit import collect, completed
 from tests.unit.router.stepped_kit import in_skipping_time, prompted, stepped_cluster
-from tests.waiting import until
 
 STEP_S = 100
 

@@ -13,11 +13,11 @@ from paceline.router.tenants import auth
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.v1.generation_pb2 import GenerateRequest
 
+from tests.support.waiting import until
 from tests.unit.router.router_kit import cluster
 from tests.unit.router.router_workers import ScriptedVerifier
 from tests.unit.router.scripted_router import ScriptedRouter
 from tests.unit.router.test_grpc_frontend import failure, served
-from tests.waiting import until
 
 KEY = {"authorization": "Bearer a-limited-key"}
 

@@ -11,10 +11,10 @@ from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
 
 from bench.lib.small_cluster import serving
-from tests.redis_servers import redis_client, redis_server
+from tests.support.redis_servers import redis_client, redis_server
+from tests.support.waiting import FOREVER_S, until
 from tests.unit.router.router_kit import cluster
 from tests.unit.router.router_workers import ScriptedVerifier
-from tests.waiting import FOREVER_S, until
 
 
 def draft_worker(url: str):

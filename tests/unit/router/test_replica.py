@@ -25,8 +25,8 @@ from paceline.text.pool import TextPool
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, bounded, until
 from tests.unit.router.scripted_router import ScriptedRouter
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until
 
 
 def connects_at(attempt: int, router: ScriptedRouter, attempts: list[int]) -> Callable[[], Awaitable[Backend]]:

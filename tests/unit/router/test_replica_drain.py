@@ -19,8 +19,8 @@ from paceline.v1.generation_pb2 import ListModelsRequest
 from paceline.v1.generation_pb2_grpc import GenerationServiceStub
 from paceline_client import AsyncClient
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, bounded, until
 from tests.unit.router.ingress_kit import CountingVerifier, counting_verifier
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until
 
 PROMPT = [5, 6, 7]
 MAX_TOKENS = 4000

@@ -14,6 +14,7 @@ import psutil
 import pytest
 from paceline.common.runtime.machine.ports import Reservation
 
+from tests.support.waiting import FOREVER_S, bounded, running, until
 from tests.unit.router.ingress_kit import counting_verifier
 from tests.unit.router.test_host_process import (
     STREAMS,
@@ -28,7 +29,6 @@ from tests.unit.router.test_host_process import (
     serving_pid,
     starting,
 )
-from tests.waiting import FOREVER_S, bounded, running, until
 
 pytestmark = pytest.mark.e2e
 

@@ -24,9 +24,9 @@ from paceline.router.tenants.rate_limit import RateLimit
 from paceline.telemetry.registry import MetricRegistry
 from paceline.v1 import generation_pb2 as generation
 
-from tests.http_clients import plain_http_client
-from tests.scripted_model import Script, scripted_cluster, scripted_workers
-from tests.waiting import PATIENCE_S
+from tests.support.http_clients import plain_http_client
+from tests.support.scripted_model import Script, scripted_cluster, scripted_workers
+from tests.support.waiting import PATIENCE_S
 
 FREE = {
     *(f"GET {path}" for path in ("/health", "/healthz", "/ping", "/readyz", "/version", "/docs", "/openapi.json")),

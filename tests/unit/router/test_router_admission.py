@@ -12,7 +12,7 @@ from paceline.router.placement.fair_queue import FairQueue
 from paceline.router.placement.ticket import Ticket, Work
 from paceline.router.tenants.admission import Admission
 
-from tests.waiting import PATIENCE_S, bounded
+from tests.support.waiting import PATIENCE_S, bounded
 
 
 class ReleasingAdmission(Admission):

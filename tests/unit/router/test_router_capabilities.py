@@ -18,9 +18,9 @@ from paceline.v1.draft_pb2 import DraftDescription
 from paceline.v1.verifier_pb2 import VerifierDescription
 from paceline_client._wire import parse_models
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, tokens_of
 from tests.unit.router.router_workers import VLLM_CAPABILITIES, ScriptedVerifier, VerifierScript
-from tests.waiting import PATIENCE_S
 
 REJECTION = ask(sampling=SamplingRequest(verification_mode=VerificationMode.REJECTION))
 

@@ -13,8 +13,8 @@ from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, PATIENT_ROUTER
 from tests.unit.router.router_workers import ScriptedVerifier
-from tests.waiting import FOREVER_S, PATIENCE_S, PATIENT_ROUTER
 
 
 async def test_long_prompts_are_served_after_a_slow_verifier_start() -> None:

@@ -12,6 +12,7 @@ from paceline.common.types.messages import DraftResult
 from paceline.common.types.params import SpeculationMode, SpeculationParams
 from paceline.common.types.requests import Committed, Event, Request, Resume, SamplingRequest, Started
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, bounded, until
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed, tokens_of
 from tests.unit.router.router_workers import (
     HEARTBEAT_S,
@@ -22,7 +23,6 @@ from tests.unit.router.router_workers import (
     VerifierScript,
     plain,
 )
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until
 
 
 async def test_a_draft_worker_killed_mid_stream_changes_no_token_and_no_deadline_is_waited_out() -> None:

@@ -16,7 +16,7 @@ from paceline.discovery.links import Info, Link, Task
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 
-from tests.waiting import bounded
+from tests.support.waiting import bounded
 
 
 async def forever() -> Any:

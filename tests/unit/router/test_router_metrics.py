@@ -12,7 +12,7 @@ from paceline.telemetry.metrics import METRICS, VLLM_ALIASES, all_metrics
 from paceline.telemetry.registry import MetricRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.promtool import run_promtool
+from tests.support.promtool import run_promtool
 
 A, C, B, T = TokenSource.ACCEPTED, TokenSource.CORRECTED, TokenSource.BONUS, TokenSource.TARGET_ONLY
 

@@ -10,8 +10,8 @@ from paceline.common.types.requests import Chunk, Request, Started, StreamEvent
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.router.scripted_router import ScriptedRouter
-from tests.waiting import PATIENCE_S
 
 
 class Moving(ScriptedRouter):

@@ -15,8 +15,8 @@ from paceline.router.serve.replica import Replica
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1.generation_pb2_grpc import GenerationServiceStub
 
+from tests.support.waiting import PATIENCE_S, until
 from tests.unit.router.ingress_kit import counting_verifier
-from tests.waiting import PATIENCE_S, until
 
 PEER_HOST = "127.0.0.2"
 CHAT = {"model": "counting", "max_tokens": 1, "messages": [{"role": "user", "content": "x"}]}

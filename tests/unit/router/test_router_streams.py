@@ -21,9 +21,9 @@ from paceline.common.types.requests import Committed, Request, SamplingRequest, 
 from paceline.router.router import Router
 from paceline.text.encoding import COUNTED_EXCESS
 
+from tests.support.waiting import until
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed, tokens_of
 from tests.unit.router.router_workers import CONTEXT, FILES, ScriptedDraft, ScriptedVerifier, VerifierScript, plain
-from tests.waiting import until
 
 
 async def test_a_request_yields_started_committed_and_completed_with_the_targets_tokens() -> None:

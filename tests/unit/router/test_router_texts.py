@@ -23,7 +23,7 @@ from paceline.text.token_length import characters_per_token
 from paceline.text.tokenizer_config import TEMPLATE_FILE
 from tokenizers import AddedToken, Regex, Tokenizer, models, normalizers, pre_tokenizers
 
-from tests.waiting import bounded, until
+from tests.support.waiting import bounded, until
 
 CODEC = TextCodec(fake_tokenizer_files())
 LONG = "word " * INLINE_CHARACTERS

@@ -18,8 +18,8 @@ from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.budgets.redis_store import RedisCounters
 from paceline.router.tenants.storage import TenantStorage
 
-from tests.redis_servers import redis_client, redis_server, run_command, state_server
-from tests.waiting import PATIENCE_S
+from tests.support.redis_servers import redis_client, redis_server, run_command, state_server
+from tests.support.waiting import PATIENCE_S
 
 
 def config(**settings):

@@ -13,7 +13,7 @@ from paceline.text.output_processor import OutputProcessor
 from paceline.v1 import generation_pb2, generation_pb2_grpc
 from paceline_client import Message, Speculation
 
-from tests.scripted_model import Script, scripted_cluster
+from tests.support.scripted_model import Script, scripted_cluster
 from tests.unit.text.tokenizers_kit import KINDS
 
 ASK = [Message("user", "Hello")]

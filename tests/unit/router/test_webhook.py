@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 from paceline.router import webhook
 
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 ALERT = {"text": "floor fired", "value": math.inf}
 

@@ -5,8 +5,8 @@ import json
 import pytest
 from paceline.router.http.grammar import parse_grammar
 
-from tests.scripted_model import Script, scripted_cluster
-from tests.unit.files.test_schemas import WRAPPERS
+from tests.support.scripted_model import Script, scripted_cluster
+from tests.unit.common.files.test_schemas import WRAPPERS
 
 NAMED = {"name": "port", "strict": True, "schema": {"type": "string", "enum": ["Cork"]}}
 MESSAGES = [{"role": "user", "content": "Name a port."}]

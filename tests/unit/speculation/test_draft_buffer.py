@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from paceline.common.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, find_path, join_paths
 from paceline.speculation.draft_buffer import DraftBuffer
 
-from tests.packed_drafts import path_after
+from tests.support.packed_drafts import path_after
 
 TEXT = [7, 8, 9]
 # Next to each other or to a separator, their bytes form a separator at an unaligned offset.

@@ -12,12 +12,12 @@ from paceline.common.config.common import Telemetry
 from paceline.telemetry import names
 from paceline.telemetry.export_status import check_export
 
-from tests.scripted_model import Script, running_replica, scripted_workers
-from tests.unit.provenance.fake_jaeger import fake_jaeger
-from tests.unit.provenance.kit import run
-from tests.unit.provenance.test_traces import trace_request
+from tests.support.scripted_model import Script, running_replica, scripted_workers
+from tests.support.waiting import PATIENCE_S, until
+from tests.unit.cli.provenance.fake_jaeger import fake_jaeger
+from tests.unit.cli.provenance.kit import run
+from tests.unit.cli.provenance.test_traces import trace_request
 from tests.unit.telemetry.telemetry_collector import collecting
-from tests.waiting import PATIENCE_S, until
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ import yaml
 from paceline.telemetry.exposition import parse_samples, render
 from paceline.telemetry.metrics import METRICS, PROMPT_TOKENS, VLLM_ALIASES, Kind, all_metrics
 
-from tests.promtool import run_promtool
+from tests.support.promtool import run_promtool
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 DASHBOARD, ALERTS = DEPLOY / "grafana" / "paceline.json", DEPLOY / "prometheus" / "alerts.yaml"

@@ -12,10 +12,10 @@ from paceline.telemetry import metering, names
 from paceline.telemetry.environment import destination
 from paceline.telemetry.provider import extract, setup
 
-from tests.pki import Authority
+from tests.support.pki import Authority
+from tests.support.waiting import FOREVER_S, PATIENCE_S, until
 from tests.unit.telemetry.telemetry_collector import Collector, collecting
 from tests.unit.telemetry.telemetry_kit import CALLER, UNSAMPLED
-from tests.waiting import FOREVER_S, PATIENCE_S, until
 
 
 @pytest.fixture

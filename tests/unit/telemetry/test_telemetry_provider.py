@@ -22,9 +22,9 @@ from paceline.telemetry.provider import QUEUE_SPANS, SdkLogFilter, Tracing, extr
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.telemetry.worker_spans import DraftSpans, VerifierSpans
 
+from tests.support.waiting import FOREVER_S, bounded
 from tests.unit.telemetry.telemetry_collector import collecting
 from tests.unit.telemetry.telemetry_kit import CALLER, REQUEST, UNSAMPLED, completed, fact, part, run, step
-from tests.waiting import FOREVER_S, bounded
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from paceline.text.messages import text_parts
 from paceline.text.templates import CompiledTemplate
 
 from tests.acceptance.conversations import Chat
-from tests.scripted_model import Script, scripted_cluster, tokenizer_files
-from tests.unit.chat.kit import refusal
+from tests.support.scripted_model import Script, scripted_cluster, tokenizer_files
+from tests.unit.router.chat.kit import refusal
 
 BASE = """
 {%- set state = namespace(previous='assistant') %}

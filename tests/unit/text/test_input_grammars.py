@@ -19,7 +19,7 @@ from paceline.text.codec import TextCodec
 from paceline.text.reasoning import Block
 from paceline.text.tools.formats import FORMATS
 
-from tests.scripted_model import tokenizer_files
+from tests.support.scripted_model import tokenizer_files
 
 # The shape of the grammar of Codex's apply_patch: a line's regex is followed by a line feed, which JSON escapes.
 PATCH_GRAMMAR = r"""

@@ -6,7 +6,7 @@ import numpy as np
 from paceline.cache.targets import TargetCacheWriter, seal
 from paceline.training.samples import SampleSet
 
-from tests.unit.training.target_cache_kit import SPEC, sample
+from tests.unit.cache.targets.target_cache_kit import SPEC, sample
 
 
 def write_cache(folder: Path, keys: range) -> Path:

@@ -22,7 +22,7 @@ from paceline.training.capture.hidden_states import build_sequences
 from paceline.training.capture.options import command
 from paceline.training.capture.recipe import CaptureRecipe
 
-from tests.unit.training.target_cache_kit import deepspec_read, same
+from tests.unit.cache.targets.target_cache_kit import deepspec_read, same
 
 MODEL = "fake:seed=3,eos=0.05"
 PROMPTS: list[dict[str, Any]] = [

@@ -17,8 +17,8 @@ from paceline.verifier.delegating.process.server import EngineServer
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.sessions import VerifierLimits
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.verifier.verifier_kit import ScriptedEngine, Words, next_token
-from tests.waiting import PATIENCE_S
 
 
 def finished(value):

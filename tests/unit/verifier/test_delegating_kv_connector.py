@@ -33,10 +33,10 @@ from paceline.verifier.tiers.chain import Chain
 from paceline.verifier.tiers.engine_cache import BlockRecords
 from paceline.verifier.tiers.loader import WRITE_BYTES
 
-from tests.unit.prefix_cache.test_cache_tiers import DictStore
+from tests.support.waiting import PATIENCE_S, bounded, until
+from tests.unit.cache.prefixes.test_cache_tiers import DictStore
 from tests.unit.verifier.round_engine_kit import ScriptedRoundEngine, in_thread
 from tests.unit.verifier.verifier_kit import Words, opening, task
-from tests.waiting import PATIENCE_S, bounded, until
 
 PROMPT = (1, 2, 3, 4, 5, 6, 7, 1, 2, 3, 4)  # five blocks and one token
 

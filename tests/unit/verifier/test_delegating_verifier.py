@@ -17,6 +17,7 @@ from paceline.verifier.delegating.features import FeatureCache
 from paceline.verifier.service import VerifierService
 from paceline.verifier.sessions import PREEMPT_IDLE_S
 
+from tests.support.waiting import PATIENCE_S, bounded, until
 from tests.unit.verifier.round_engine_kit import (
     ScriptedRoundEngine,
     in_thread,
@@ -28,7 +29,6 @@ from tests.unit.verifier.round_engine_kit import (
 from tests.unit.verifier.test_verifier_credit import update
 from tests.unit.verifier.test_verifier_grammars import REGEX, Anything
 from tests.unit.verifier.verifier_kit import opening, plain, task
-from tests.waiting import PATIENCE_S, bounded, until
 
 FEED = Feed("draft:1", "draft-1", 1, "projector")
 

@@ -15,9 +15,9 @@ from paceline.verifier.delegating.process.calls import CallFailed
 from paceline.verifier.ledger import SessionLedger
 from paceline.verifier.tiers.chain import Chain
 
+from tests.support.waiting import PATIENCE_S, bounded
 from tests.unit.verifier.round_engine_kit import ScriptedRoundEngine, in_thread
 from tests.unit.verifier.verifier_kit import opening
-from tests.waiting import PATIENCE_S, bounded
 
 PIXEL = Pixels(1, 1, bytes(3))
 ADDED = AddedImage(ImageTokens((4, 5), "", "\n"), 12)

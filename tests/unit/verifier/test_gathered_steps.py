@@ -4,9 +4,9 @@ from paceline.common.types import wire
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.streams import MAX_GATHERED_BYTES, VerdictStream
 
+from tests.support.waiting import FOREVER_S, until
 from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import ScriptedVerifier, verify_tasks
-from tests.waiting import FOREVER_S, until
 
 
 def step(step_id, num_bytes=0):

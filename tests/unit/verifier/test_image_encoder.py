@@ -8,7 +8,7 @@ from paceline.engine.vision.images import StoredImage
 from paceline.verifier.native.image_encoder import ImageEncoder
 from paceline.verifier.native.verifier import ImageWait
 
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Engine:

@@ -11,7 +11,7 @@ from paceline.common.types.params import SamplingParams
 from paceline.engine.interface import AddedImage
 from paceline.verifier.image_store import ImageStore
 
-from tests.waiting import until
+from tests.support.waiting import until
 
 BUDGET = 80
 

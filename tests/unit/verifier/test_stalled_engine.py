@@ -4,11 +4,11 @@ import asyncio
 
 from paceline.verifier import streams
 
+from tests.support.waiting import bounded, until
 from tests.unit.draft import draft_kit, draft_service_kit
 from tests.unit.verifier.test_delegating_verifier import make_verifier
 from tests.unit.verifier.verifier_kit import opening, task
 from tests.unit.verifier.verifier_service_kit import GatedEngine, batch, served
-from tests.waiting import bounded, until
 
 FROZEN = "is frozen or deadlocked"
 

@@ -12,8 +12,8 @@ from paceline.verifier.tiers.pricing import Pricing
 from paceline.verifier.tiers.reuse import MIN_PROMPT_TOKENS, Reuse
 from paceline.verifier.tiers.room import Room
 
+from tests.support.waiting import bounded
 from tests.unit.verifier.verifier_kit import opening
-from tests.waiting import bounded
 
 
 @pytest.mark.parametrize(("reused_of_five", "stays_allowed"), [(0, False), (1, False), (2, True)])

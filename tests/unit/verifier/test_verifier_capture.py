@@ -20,7 +20,7 @@ from paceline.verifier.capture import CapturePolicy
 from paceline.verifier.capture_assembly import build_capture
 from paceline.verifier.capture_store import CacheRotation, CaptureStore
 
-from tests.unit.training.target_cache_kit import SPEC, same, sample
+from tests.unit.cache.targets.target_cache_kit import SPEC, same, sample
 from tests.unit.verifier.capture_kit import ALL, LAYERS, MEMORY, Target, engine
 from tests.unit.verifier.verifier_kit import VOCAB, opening
 

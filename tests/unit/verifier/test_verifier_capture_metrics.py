@@ -12,11 +12,11 @@ from paceline.verifier.capture_assembly import Capture
 from paceline.verifier.capture_metrics import register_capture_metrics
 from paceline.verifier.capture_store import CacheRotation, CaptureStore
 
+from tests.support.waiting import FOREVER_S, bounded
+from tests.unit.cache.targets.target_cache_kit import SPEC
 from tests.unit.telemetry.telemetry_collector import collecting
-from tests.unit.training.target_cache_kit import SPEC
 from tests.unit.verifier.capture_kit import ALL, LAYERS, MEMORY, Target, engine
 from tests.unit.verifier.verifier_kit import opening
-from tests.waiting import FOREVER_S, bounded
 
 
 async def test_a_collector_receives_stored_and_dropped_counts(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from paceline.common.types.draft_tree import Trees
 from paceline.common.types.messages import MAX_CREDIT, ResyncReason, StepReport, Trace, round_trace
 from paceline.verifier.streams import VerdictStreams
 
-from tests.packed_drafts import path_after
+from tests.support.packed_drafts import path_after
 from tests.unit.verifier.verifier_kit import (
     ScriptedEngine,
     make_verifier,

@@ -25,9 +25,9 @@ from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
 from paceline.verifier.sessions import VerifierLimits
 from torch import Tensor
 
+from tests.support.waiting import PATIENCE_S, doubling_deadlines, until
 from tests.unit.verifier.verifier_kit import make_verifier, opening, task
 from tests.unit.verifier.verifier_service_kit import batch, code_of, read, served, tokens_of
-from tests.waiting import PATIENCE_S, doubling_deadlines, until
 
 REGEX = Grammar(GrammarKind.REGEX, "(yes|no), [a-z]{3}")
 

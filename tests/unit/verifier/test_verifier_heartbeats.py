@@ -7,10 +7,10 @@ import pytest
 from paceline.common.types import wire
 from paceline.v1 import verifier_pb2 as pb
 
+from tests.support.waiting import bounded, until
 from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import ScriptedVerifier
 from tests.unit.verifier.verifier_service_kit import batch, served
-from tests.waiting import bounded, until
 
 
 @pytest.mark.parametrize("identified", [False, True])

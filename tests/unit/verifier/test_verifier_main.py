@@ -16,8 +16,8 @@ from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier.__main__ import main
 from paceline.verifier.assembly import build_verifier, describe, load
 
-from tests.unit.runtime.main_kit import start, stop_worker, taken_port
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
+from tests.unit.common.runtime.main_kit import start, stop_worker, taken_port
 
 
 def config(**values: Any) -> VerifierConfig:

@@ -9,7 +9,7 @@ from paceline.text.codec import TextCodec
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 
-from tests.congruence.engine_tiny import VOCAB, configs, random_tokens, tiny_engine
+from tests.models.engine_tiny import VOCAB, configs, random_tokens, tiny_engine
 from tests.unit.verifier.verifier_kit import opening, task
 
 EARLY, LATE = 200, 1000

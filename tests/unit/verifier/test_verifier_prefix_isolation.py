@@ -10,10 +10,10 @@ from paceline.cache.prefixes.tiers import TieredCache, WritePolicy
 from paceline.common.redis_client.keyspace import RECORD_PREFIX
 from paceline.engine.fake.engine import FakeOptions
 
-from tests.redis_servers import redis_client, redis_server, run_command
+from tests.support.redis_servers import redis_client, redis_server, run_command
+from tests.support.waiting import until
 from tests.unit.verifier.test_verifier_prefixes import BLOCK, PROMPT, node
 from tests.unit.verifier.verifier_kit import opening
-from tests.waiting import until
 
 pytestmark = pytest.mark.e2e
 

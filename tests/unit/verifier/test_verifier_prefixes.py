@@ -29,9 +29,9 @@ from paceline.verifier.tiers.engine_cache import BlockRecords
 from paceline.verifier.tiers.reuse import MIN_PROMPT_TOKENS
 from paceline.verifier.verifier import StepOutput
 
-from tests.unit.prefix_cache.test_cache_tiers import DictStore
+from tests.support.waiting import PATIENCE_S, until
+from tests.unit.cache.prefixes.test_cache_tiers import DictStore
 from tests.unit.verifier.verifier_kit import opening, task
-from tests.waiting import PATIENCE_S, until
 
 CODEC = TextCodec(fake_tokenizer_files())
 PROMPT = tuple(b"what others have computed is read, and what nobody has is computed: the answer is the same. ")

@@ -26,6 +26,7 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.service import FILE_CHUNK_BYTES, SERVICE_NAME
 
+from tests.support.waiting import PATIENCE_S, until
 from tests.unit.verifier.verifier_kit import STEP_S, ScriptedEngine, opening, plain, task
 from tests.unit.verifier.verifier_service_kit import (
     GatedEngine,
@@ -35,7 +36,6 @@ from tests.unit.verifier.verifier_service_kit import (
     served,
     tokens_of,
 )
-from tests.waiting import PATIENCE_S, until
 
 
 async def test_sixteen_sessions_in_one_message_share_a_step_and_a_response() -> None:

@@ -18,6 +18,7 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.streams import VerdictStream, VerdictStreams
 
+from tests.support.waiting import bounded, until
 from tests.unit.verifier.verifier_kit import ScriptedEngine, opening, plain, task
 from tests.unit.verifier.verifier_service_kit import (
     GatedEngine,
@@ -26,7 +27,6 @@ from tests.unit.verifier.verifier_service_kit import (
     served,
     tokens_of,
 )
-from tests.waiting import bounded, until
 
 
 async def test_a_broken_round_does_not_harm_those_beside_it() -> None:

@@ -15,7 +15,7 @@ from paceline.engine.interface import Slice, StepPlan, StepResult
 from paceline.verifier.native.step_loop import StepLoop
 from paceline.verifier.verifier import StepOutput
 
-from tests.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, until
 
 
 def plan(number: int) -> StepPlan:

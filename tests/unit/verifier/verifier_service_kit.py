@@ -23,8 +23,8 @@ from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.service import FILE_CHUNK_BYTES, SERVICE_NAME, VerifierService, add_to
 
+from tests.support.waiting import FOREVER_S, PATIENCE_S, bounded
 from tests.unit.verifier.verifier_kit import ScriptedEngine, make_verifier
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded
 
 FILES = {"tokenizer.json": b"{}" * FILE_CHUNK_BYTES, "empty.txt": b""}
 

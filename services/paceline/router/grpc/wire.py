@@ -1,4 +1,4 @@
-"""Converts between the public protobuf messages and ``common.types.requests``. Raises InvalidRequest naming the field."""
+"""Converts between the public protobuf messages and ``types.requests``. Raises InvalidRequest naming the field."""
 
 from dataclasses import asdict
 

@@ -13,7 +13,7 @@ from paceline.engine.fake.engine import FakeOptions
 from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.speculation.tree_timing import TreeSchedule
 
-from tests.agreement import agree
+from tests.support.agreement import agree
 from tests.unit.draft.draft_kit import RecordingEngine
 from tests.unit.draft.tree_kit import Trees, paths_of
 from tests.unit.drafters.translation.kit import KINDS, propose, random_text, reciting, tokenizer_files

@@ -16,7 +16,7 @@ from paceline.engine.sampling.sampler import Row, sample
 from paceline.speculation.pricing import Prices
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 
-from tests.agreement import agree
+from tests.support.agreement import agree
 from tests.unit.draft.draft_kit import session
 from tests.unit.drafters.translation.kit import KINDS, ScriptedEngine, propose, random_text, reciting, tokenizer_files
 

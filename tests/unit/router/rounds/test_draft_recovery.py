@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.scripts.test_rounds import Router
+from tests.unit.router.rounds.test_transcripts import Router
 
 RESTART = ("lost a", "drafter a", "opened first draft")
 STALL = ("wait 0.11", "opened first draft")

@@ -8,8 +8,8 @@ from paceline.common.types.facts import LateDraftScore
 from paceline.common.types.messages import StepReport
 from paceline.common.types.workers import DrafterInfo, DraftInfo
 
-from tests.scripts.test_rounds import Router
 from tests.unit.router.rounds.test_draft_recovery import play
+from tests.unit.router.rounds.test_transcripts import Router
 
 VERIFIER = "credit=128 step=0.008"
 TREE = "tree s 5,6,7,8"

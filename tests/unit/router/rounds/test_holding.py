@@ -10,8 +10,8 @@ from paceline.router.placement.ticket import Ticket
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
 
-from tests.scripts.test_rounds import Router
 from tests.unit.router.rounds.test_rounds import played
+from tests.unit.router.rounds.test_transcripts import Router
 
 
 class QueueingRouter(Router):

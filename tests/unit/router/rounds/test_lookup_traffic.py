@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.scripts.test_rounds import Router
 from tests.unit.router.rounds.test_draft_recovery import play
 from tests.unit.router.rounds.test_rounds import played
+from tests.unit.router.rounds.test_transcripts import Router
 
 VERIFIER = "verifier v credit=128 step=0.008 engine=vllm"
 SUBMIT = "submit s mode=auto k=0 max_tokens=190"

@@ -19,7 +19,7 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier
 
-from tests.scripts.test_rounds import Router
+from tests.unit.router.rounds.test_transcripts import Router
 
 CALLER = Trace("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", "vendor=value")
 

@@ -7,9 +7,9 @@ from paceline.common.config.router import AuditConfig, RouterConfig
 from paceline.common.types.capabilities import Capabilities
 from paceline.router.tenants.auth import OPEN, load_keys
 
-from tests.scripted_model import frontend
+from tests.support.scripted_model import frontend
+from tests.support.waiting import PATIENCE_S, PATIENT_ROUTER, until
 from tests.unit.router.router_workers import ScriptedVerifier, VerifierScript
-from tests.waiting import PATIENCE_S, PATIENT_ROUTER, until
 
 WITH_FALLBACK = {"model": "big", "fallbacks": ["small"]}
 

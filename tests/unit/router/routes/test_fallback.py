@@ -21,12 +21,12 @@ from paceline.telemetry.registry import MetricRegistry
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline_client import Speculation
 
-from tests.unit.provenance.kit import run
+from tests.support.waiting import PATIENCE_S, bounded, until
+from tests.unit.cli.provenance.kit import run
 from tests.unit.router.router_kit import PROMPT, ask, collect
 from tests.unit.router.routes.kit import WITH_FALLBACK, complete, key_of, models_up, router, verifiers, write_routes
 from tests.unit.router.test_router_metrics import parse
 from tests.unit.telemetry.telemetry_collector import collecting
-from tests.waiting import PATIENCE_S, bounded, until
 
 
 def answered_by(response):

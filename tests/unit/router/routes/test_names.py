@@ -9,10 +9,10 @@ from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.common.types.capabilities import Capabilities
 
-from tests.unit.provenance.kit import run
+from tests.support.waiting import until
+from tests.unit.cli.provenance.kit import run
 from tests.unit.router.router_workers import ScriptedDraft
 from tests.unit.router.routes.kit import WITH_FALLBACK, complete, key_of, router, verifiers, write_routes
-from tests.waiting import until
 
 ROUTES = {
     "assistant": WITH_FALLBACK,

@@ -11,10 +11,10 @@ from paceline.router.routes.loading import Routes
 from paceline.router.routes.schema import RoutesConfig
 from paceline.router.serve.checks import check_config
 
-from tests.redis_servers import redis_client, run_command, state_server
+from tests.support.redis_servers import redis_client, run_command, state_server
+from tests.support.waiting import PATIENCE_S, until
 from tests.unit.router.routes.kit import complete, router, verifiers, write_routes
 from tests.unit.router.routes.test_rules import CLASSIFIED
-from tests.waiting import PATIENCE_S, until
 
 TYPO = {"modle": "big"}
 

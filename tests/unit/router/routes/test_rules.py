@@ -11,9 +11,9 @@ from paceline.router.routes.loading import load_routes, read_routes_config
 from paceline.router.routes.schema import Route
 from paceline.router.routes.selection import applicable_rules, select
 
-from tests.unit.provenance.kit import run
+from tests.support.waiting import PATIENCE_S, until
+from tests.unit.cli.provenance.kit import run
 from tests.unit.router.routes.kit import complete, router, verifiers, write_routes
-from tests.waiting import PATIENCE_S, until
 
 RULES = [
     {"name": "tools", "tools": True, "model": "agent", "fallbacks": []},

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.scripted_model import tokenizer_files
+from tests.support.scripted_model import tokenizer_files
+from tests.support.waiting import until
 from tests.unit.router.routes.kit import WITH_FALLBACK, key_of, models_up, router, verifiers
-from tests.waiting import until
 
 SMALL_FILES = tokenizer_files("{{ messages[0].content }}")  # only these have <think> as a token
 

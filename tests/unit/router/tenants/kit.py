@@ -10,8 +10,8 @@ from paceline.router.audit.usage import UsageCaveats, read_usage
 from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 
+from tests.support.waiting import PATIENCE_S
 from tests.unit.router.router_kit import ask, tokens_of
-from tests.waiting import PATIENCE_S
 
 AMPLE = 10**9
 

@@ -12,10 +12,10 @@ from paceline.common.types.errors import Leaving, Overloaded
 from paceline.common.types.requests import Budget, Quota, Request, Resume, Started
 from paceline_client import AsyncClient, OverloadedError
 
+from tests.support.waiting import until
 from tests.unit.router.router_kit import PROMPT, ask, collect
 from tests.unit.router.routes.kit import WITH_FALLBACK, key_of, router, verifiers
 from tests.unit.router.tenants.kit import AMPLE, charged, read, reported, resuming
-from tests.waiting import until
 
 MAX_TOKENS = 6
 LARGEST_CHOICE = 64 + MAX_TOKENS  # a chat's prompt includes its template

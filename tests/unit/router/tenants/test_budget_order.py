@@ -7,8 +7,8 @@ from paceline.router.tenants.budgets.stores import Account
 from redis.crc import key_slot
 
 from bench.lib.redis_shards import NUM_SHARDS, initial_shard
-from tests.redis_deployments import cluster, free_endpoints
-from tests.redis_servers import redis_client
+from tests.support.redis_deployments import cluster, free_endpoints
+from tests.support.redis_servers import redis_client
 
 DAY, MONTH = "2026-12-26", "2026-12"
 TOKENS = "tokens 0123456789ab"

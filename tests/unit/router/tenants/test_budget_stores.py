@@ -17,9 +17,9 @@ from paceline.router.tenants.budgets.file_store import MERGE_INTERVAL_S, SqliteC
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.storage import TenantStorage
 
-from tests.redis_servers import redis_client, run_command, state_server
+from tests.support.redis_servers import redis_client, run_command, state_server
+from tests.support.waiting import PATIENCE_S, until
 from tests.unit.router.routes.kit import complete, router, verifiers
-from tests.waiting import PATIENCE_S, until
 
 BUDGET = Budget("tokens", "month", 100)
 KEYS = Keys({"digest": Caller("acme", quota=Quota(budgets=(BUDGET,)))})

@@ -13,9 +13,9 @@ from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.budgets.redis_store import RedisCounters
 from paceline_client import AsyncClient, OverloadedError
 
-from tests.redis_servers import redis_client, run_command, state_server
+from tests.support.redis_servers import redis_client, run_command, state_server
+from tests.support.waiting import PATIENCE_S
 from tests.unit.router.routes.kit import WITH_FALLBACK, complete, key_of, router, verifiers
-from tests.waiting import PATIENCE_S
 
 TOKENS_PER_REQUEST = 7  # three of the prompt and four of the output
 

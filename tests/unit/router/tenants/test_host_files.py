@@ -8,7 +8,7 @@ from paceline.router.tenants.budgets.file_store import MAX_MERGES, SqliteCounter
 from paceline.router.tenants.budgets.stores import Account
 from paceline.router.tenants.receipt_stores import SqliteReceipts
 
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 ACCOUNT = Account("acme", "2026-12")
 DAY_S = 86_400

@@ -20,10 +20,10 @@ from paceline.speculation.steering import Steering, VersionOffer
 from paceline.telemetry import names
 from paceline_client import AsyncClient, Speculation
 
-from tests.scripted_model import Script, frontend, scripted_workers, serving
-from tests.unit.provenance.test_readable_traces import tracing
+from tests.support.scripted_model import Script, frontend, scripted_workers, serving
+from tests.support.waiting import until
+from tests.unit.cli.provenance.test_readable_traces import tracing
 from tests.unit.router.rounds.test_rounds import played
-from tests.waiting import until
 
 SECRET = "The door code of the Lisbon office is 7391-4420."
 QUESTION = [{"role": "user", "content": "What is the code? " * 8}]

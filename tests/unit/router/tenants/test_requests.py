@@ -18,10 +18,10 @@ from paceline.router.resolve import resolve
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import RateLimit
 
+from tests.support.waiting import until
 from tests.unit.router.router_kit import ask, collect
 from tests.unit.router.routes.kit import WITH_FALLBACK, complete, key_of, router, verifiers
 from tests.unit.router.tenants.kit import AMPLE, break_off, budgeted, charged, read, reported
-from tests.waiting import until
 
 
 def acme(limit=AMPLE, **fields):

@@ -10,7 +10,7 @@ from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.reservations import LAPSE_S, Demand, Reservations
 
-from tests.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 EVERYTHING = {"tokens": 100, "responses": 1}
 

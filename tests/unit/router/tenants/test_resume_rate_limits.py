@@ -12,12 +12,12 @@ from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import MAX_UNPROVEN_RESUMES, RateLimit
 from paceline_client import AsyncClient, OverloadedError, RetryPolicy
 
-from tests.redis_servers import state_server
+from tests.support.redis_servers import state_server
+from tests.support.waiting import until
 from tests.unit.router.router_kit import PROMPT, ask, tokens_of
 from tests.unit.router.router_workers import plain
 from tests.unit.router.routes.kit import key_of, router, verifiers
 from tests.unit.router.tenants.kit import break_off, budgeted, charged, reported, resuming
-from tests.waiting import until
 
 REQUEST = ask(10, model="big")
 SPENT_BY_ONE_REQUEST = [(1, None), (None, 2), (1, 2)]

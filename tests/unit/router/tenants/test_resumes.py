@@ -14,12 +14,12 @@ from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.router.tenants.receipt_stores import SqliteReceipts
 
-from tests.redis_servers import redis_client, run_command, state_server
+from tests.support.redis_servers import redis_client, run_command, state_server
+from tests.support.waiting import PATIENCE_S
 from tests.unit.router.router_kit import PROMPT, ask, collect, tokens_of
 from tests.unit.router.router_workers import plain
 from tests.unit.router.routes.kit import router, verifiers
 from tests.unit.router.tenants.kit import break_off, budgeted, charged, read, reported, resuming
-from tests.waiting import PATIENCE_S
 
 
 @pytest.mark.parametrize("shared_by", ["folder", "redis", "folder after Redis is emptied"])

@@ -9,7 +9,7 @@ from paceline.common.types.errors import BudgetExceeded, StaleLease
 from paceline.v1 import generation_pb2 as generation
 from paceline_client import AsyncClient, OverloadedError
 
-from tests.redis_servers import state_server
+from tests.support.redis_servers import state_server
 from tests.unit.router.router_kit import PROMPT, collect, tokens_of
 from tests.unit.router.router_workers import plain
 from tests.unit.router.routes.kit import WITH_FALLBACK, key_of, router, verifiers

@@ -11,9 +11,9 @@ from paceline.common.types.errors import Overloaded
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.router.tenants.shared_rates import SharedRates
 
-from tests.redis_servers import redis_client, run_command, state_server
+from tests.support.redis_servers import redis_client, run_command, state_server
+from tests.support.waiting import PATIENCE_S
 from tests.unit.router.routes.kit import complete, key_of, router, verifiers
-from tests.waiting import PATIENCE_S
 
 
 @pytest.fixture

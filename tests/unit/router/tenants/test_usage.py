@@ -14,7 +14,7 @@ from paceline.common.types.requests import Resume
 from paceline.router.audit.chain import list_log_files, read_log_lines
 from paceline.router.audit.reading import read_responses
 
-from tests.unit.provenance.kit import run
+from tests.unit.cli.provenance.kit import run
 from tests.unit.router.router_kit import PROMPT, ask, collect, completed, tokens_of
 from tests.unit.router.routes.kit import WITH_FALLBACK, complete, router, verifiers
 

@@ -1,0 +1,1 @@
+"""Proofs by exact enumeration that speculation keeps the target's distribution."""

@@ -1,0 +1,1 @@
+"""Model families, formats, kernels and templates, tested on tiny models against reference implementations."""

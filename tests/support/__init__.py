@@ -1,0 +1,1 @@
+"""Helpers and pytest plugins that the tests of several packages share."""
