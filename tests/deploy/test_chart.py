@@ -111,7 +111,7 @@ def test_every_command_line_and_configuration_parses(example: str) -> None:
                     plan_file = Path(plan_command.make_context("plan", arguments).params["plan_file"])
                     parse(PodPlan, yaml.safe_load(named(objects, "ConfigMap")[name]["data"][plan_file.name]))
                 case ["python", "-m", module, *arguments]:
-                    kind = SERVICES[module.removeprefix("paceline.")]
+                    kind = SERVICES[module.rpartition(".")[2]]
                     path = Path(service_command("", "", kind).run(arguments).config)
                     text = named(objects, "ConfigMap")[name]["data"][path.name]
                     parse(

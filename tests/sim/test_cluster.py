@@ -40,7 +40,7 @@ def test_every_request_finishes_with_the_targets_own_tokens(seed: int) -> None:
 
 
 def test_a_request_that_the_last_verifier_refuses_as_it_drains_is_told_so() -> None:
-    _, outcomes = run(1931, scenario_for_seed(1931))
+    _, outcomes = run(1931, replace(scenario_for_seed(1931), guardrail_changes=4))
     assert [str(outcome.error) for outcome in outcomes if outcome.spec.session_id == "s4"] == [
         "the verifier is draining"
     ]

@@ -12,6 +12,7 @@ from paceline.common.redis_client.keyspace import RECORD_PREFIX
 from paceline.common.runtime.rpc.server import WorkerServer
 from paceline.common.types import wire
 from paceline.common.types.messages import Verdict
+from paceline.discovery.links import from_verify_results
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.round_engine import BatchUpdate
@@ -124,9 +125,9 @@ class Client:
             next_round = task(source, tokens, drafts_after(len(tokens)), round_id=round_id, incarnation=incarnation)
             next_round = replace(next_round, max_head_drafts=K)
             await self.stream.write(batch(next_round, router=source.router_id))
-            while not (results := (await bounded(self.stream.read())).results):
+            while not (results := from_verify_results(await bounded(self.stream.read()), print)[0]):
                 pass
-            verdicts.append(wire.from_verify_result(results[0]).outcome)
+            verdicts.append(results[0].outcome)
             assert isinstance(verdicts[-1], Verdict), verdicts[-1]
         return verdicts
 

@@ -15,7 +15,7 @@ from paceline.common.runtime.machine.heap import GC_THRESHOLD
 from paceline.common.runtime.programs.key_log import ignore_unwritable_key_log
 from paceline.common.runtime.programs.locales import restart_in_utf8_if_ascii, substitute_unencodable_output
 from paceline.common.runtime.programs.process import exit_on_sigterm_as_pid_1
-from paceline.common.runtime.programs.suggestions import suggesting_synonyms
+from paceline.common.runtime.programs.suggestions import suggesting_commands
 from paceline.common.terminal.internal_errors import report_internal_errors
 
 _COMMANDS_BY_HEADING = {
@@ -74,7 +74,7 @@ class LazyGroup(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         for warning in misspelt_variables(os.environ):
             click.echo(f"warning: {warning}", err=True)
-        with suggesting_synonyms():
+        with suggesting_commands():
             return super().invoke(ctx)
 
     def list_commands(self, ctx: click.Context) -> list[str]:

@@ -84,8 +84,7 @@ def default_script(request: generation_pb2.GenerateRequest, context: Any) -> Ite
 class Scripted(GenerationServiceServicer):
     """Serves on a free port while its context is open."""
 
-    def __init__(self, script: Script = default_script, engine: str = "") -> None:
-        """Without an ``engine`` it lists its model as released routers do."""
+    def __init__(self, script: Script = default_script, engine: str = "native") -> None:
         self.script = script
         self.http_port = 0
         self.engine = engine
@@ -117,9 +116,9 @@ class Scripted(GenerationServiceServicer):
         model = generation_pb2.ModelInfo(
             id="m", numerics_class="c" * 20, context_length=2048, drafters=["ngram", "model"], verifiers=1, drafts=2
         )
-        if self.engine:
-            model.engines.append(self.engine)
-            model.identical_text = False
+        model.engines.append(self.engine)
+        model.identical_text = self.engine == "native"
+        if not model.identical_text:
             model.unsupported_options.append("relaxed_acceptance")
         return generation_pb2.ListModelsResponse(models=[model], http_port=self.http_port)
 

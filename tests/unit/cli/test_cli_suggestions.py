@@ -67,7 +67,7 @@ def test_other_tools_verbs(line, meant):
     ],
 )
 def test_mistyped_commands_and_options(line, meant):
-    assert f"'{meant}'" in error_of(line).partition("Did you mean")[2]
+    assert meant in error_of(line).partition("Did you mean")[2]
 
 
 def test_an_unrelated_word_gets_no_suggestion():

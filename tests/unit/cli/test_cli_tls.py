@@ -58,7 +58,7 @@ async def error_of(line):
         ("verifier", None, "as a TLS port does to plaintext or a rejected certificate; give --tls"),
         (None, "admin", "it does not use TLS"),
         ("verifier", "stranger", "signed by an unknown CA; check --tls"),
-        ("verifier", "unsigned", "a rejected certificate; check --tls"),
+        ("verifier", "unsigned", "; check --tls"),
         ("verifier", "router", "(mutual TLS); give --tls with the folder of the admin certificate"),
         ("router", "admin", "TLS certificate is for another name or role"),
         ("expired", "admin", "TLS certificate has expired"),

@@ -172,7 +172,7 @@ def test_doctor_reports_the_release(install, monkeypatch):
 @pytest.mark.parametrize(
     ("engine", "line"),
     [
-        ("", "engine native (identical text)"),
+        ("native", "engine native (identical text)"),
         ("vllm", "engine vllm (lossless up to rounding); unsupported options: relaxed_acceptance"),
     ],
 )

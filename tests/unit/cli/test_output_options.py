@@ -71,8 +71,8 @@ OUTPUTS = {
     ("local.pods", "--output"): ("draft --config in --plan in", []),
 }
 MODULES = {
-    "advise": "advisor",
-    "adapt": "learner.offline",
+    "advise": "evaluation.advisor",
+    "adapt": "training.learner.offline",
     "dataset capture": "training.capture",
     "train": "training",
     "drafter export": "drafters.hidden",

@@ -73,7 +73,7 @@ def batch(*tasks: DraftTask, router: str = "r") -> pb.DraftBatch:
 async def read(stream: Any) -> list[DraftResult]:
     message = await bounded(stream.read())
     assert message is not grpc.aio.EOF
-    return [wire.from_draft_result(result) for result in message.results]
+    return [result for run in message.results for result in wire.read_draft_results(run)]
 
 
 def drafted(result: DraftResult) -> tuple[int, ...]:

@@ -46,8 +46,8 @@ def run_until_idle(verifier, engine):
 
 def test_rounds_on_credit_have_the_fences_that_their_tasks_would_have():
     results = run_until_idle(*started(3))
-    first, *later = (task(SOURCE, OUTPUT[:n], round_id=n + 1).fence for n in range(3))
-    assert [result.fence for result in results] == [first, *(replace(fence, prefix_digest=b"") for fence in later)]
+    first, second, last = (task(SOURCE, OUTPUT[:n], round_id=n + 1).fence for n in range(3))
+    assert [result.fence for result in results] == [first, replace(second, prefix_digest=b""), last]
     assert [result.continues for result in results] == [True, True, False]
 
 

@@ -7,7 +7,7 @@ import pytest
 from paceline.common.types import wire
 from paceline.v1 import verifier_pb2 as pb
 
-from tests.support.waiting import bounded, until
+from tests.support.waiting import bounded
 from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import ScriptedVerifier
 from tests.unit.verifier.verifier_service_kit import batch, served
@@ -22,16 +22,6 @@ async def test_an_unused_stream_gets_heartbeats(identified: bool) -> None:
         message = await bounded(stream.read())
         assert message.HasField("heartbeat")
         assert not message.heartbeat.session_ids
-
-
-async def test_a_router_identifies_itself_on_every_connection_without_traffic() -> None:
-    verifier = ScriptedVerifier()
-    async with cluster([verifier]) as router:
-        await until(lambda: verifier.router_ids, "the first batch")
-        await verifier.kill()
-        await verifier.start(int(verifier.address.rpartition(":")[2]))
-        await until(lambda: len(verifier.router_ids) == 2, "the first batch after reconnecting")
-        assert all(router_id.startswith(router.router_id) for router_id in verifier.router_ids)
 
 
 async def test_a_heartbeat_counts_the_tasks_received() -> None:

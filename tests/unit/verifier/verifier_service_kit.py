@@ -17,6 +17,7 @@ from paceline.common.types.messages import (
     VerifyResult,
     VerifyTask,
 )
+from paceline.discovery.links import from_verify_results
 from paceline.engine.interface import StepPlan, StepResult
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
@@ -87,10 +88,10 @@ async def read(stream: Any) -> tuple[list[VerifyResult], StepReport]:
     """Return the next results, skipping heartbeats and the progress reports before them."""
     message = await bounded(stream.read())
     assert message is not grpc.aio.EOF
-    is_progress_report = message.HasField("step") and not message.results and not message.HasField("plain")
+    is_progress_report = message.HasField("step") and not message.results and not message.HasField("verdicts")
     if message.HasField("heartbeat") or is_progress_report:
         return await read(stream)
-    return [wire.from_verify_result(result) for result in message.results], wire.from_step(message.step)
+    return from_verify_results(message, pytest.fail)
 
 
 def tokens_of(result: VerifyResult) -> tuple[int, ...]:

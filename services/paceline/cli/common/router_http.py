@@ -17,7 +17,7 @@ DEFAULT_HTTP_URL = "http://127.0.0.1:8000"
 _ERROR_MESSAGES: tuple[tuple[type[Exception], str], ...] = (
     (httpx.ProxyError, "the proxy refused the connection"),
     (httpx.TimeoutException, "timed out"),
-    (httpx.RemoteProtocolError, "the server does not speak HTTP/1; is this the gRPC port, or one with TLS?"),
+    (httpx.RemoteProtocolError, "the server does not speak HTTP/1; is this the gRPC port?"),
     (httpx.UnsupportedProtocol, f"expected a URL such as {DEFAULT_HTTP_URL}"),
     (httpx.InvalidURL, f"expected a URL such as {DEFAULT_HTTP_URL}"),
 )

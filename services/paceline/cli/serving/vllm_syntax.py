@@ -1,6 +1,5 @@
 """Lets ``paceline serve`` read a command line that was written for ``vllm serve``."""
 
-import difflib
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 
@@ -40,7 +39,6 @@ _REPLACEMENTS = {
     "--uds": "use --host and --port",
     "--uvicorn-log-level": "leave it out; the logs are in --log-dir",
 }
-_MIN_TYPO_SIMILARITY = 0.85  # click's own threshold would take --seed for --set
 
 
 class ServeCommand(click.Command):
@@ -94,8 +92,7 @@ def _unknown_option(name: str, known: Collection[str]) -> click.NoSuchOption:
     if meant := misspelt(name, _REPLACEMENTS):
         return click.NoSuchOption(name, f"No such option: {name}. For {meant}, {_REPLACEMENTS[meant]}.")
     advice = f"vLLM's engine arguments go after --, as in `paceline serve MODEL -- {name} ...`."
-    similar = difflib.get_close_matches(name, known, n=1, cutoff=_MIN_TYPO_SIMILARITY)
-    question = f" Did you mean {similar[0]}?" if similar else ""
+    question = f" Did you mean {meant}?" if (meant := misspelt(name, known, min_similarity=0.75)) else ""
     return click.NoSuchOption(name, f"No such option: {name}.{question} {advice}")
 
 

@@ -1,6 +1,7 @@
 """Paceline's cache folder. Its entries are built once, under a lock, and are moved into place atomically."""
 
 import contextlib
+import fcntl
 import glob
 import hashlib
 import json
@@ -8,10 +9,9 @@ import os
 import re
 import shutil
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-
-import filelock
 
 from paceline.common.files.paths import expand_path
 from paceline.common.types.errors import PacelineError, Unavailable
@@ -94,16 +94,21 @@ def ensure_built(
 @contextlib.contextmanager
 def _lock(path: Path, progress: Callable[[str], None]) -> Iterator[None]:
     """Hold a file lock, which is released even if the process is killed. Raises Unavailable on timeout."""
-    lock = filelock.FileLock(path)
-    try:
-        held = lock.acquire(blocking=False)
-    except filelock.Timeout:
-        progress("waiting for another process that prepares the same model")
-        try:
-            held = lock.acquire(_LOCK_TIMEOUT_S)
-        except filelock.Timeout:
-            raise Unavailable(f"{path}: another process has held this lock for too long") from None
-    with held:
+    # Not with filelock, because the kernels are compiled before any package is installed.
+    deadline = time.monotonic() + _LOCK_TIMEOUT_S
+    with path.open("w") as file:
+        reported = False
+        while True:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                if time.monotonic() > deadline:
+                    raise Unavailable(f"{path}: another process has held this lock for too long") from None
+                if not reported:
+                    progress("waiting for another process that prepares the same model")
+                reported = True
+                time.sleep(0.2)
         yield
 
 

@@ -20,7 +20,6 @@ from paceline.common.files.outputs import check_output
 from paceline.common.runtime.programs.interpreter import module_command
 from paceline.common.runtime.programs.process import announce, handled_signals
 from paceline.common.runtime.rate_limited_log import RateLimitedLogger
-from paceline.common.runtime.threads.compute import limit_openmp_spinning
 from paceline.common.types.errors import Described, InvalidRequest, Unavailable, reason_of
 from paceline.drafters.versions.folder import PRIVATE, LearningFolder
 from paceline.drafters.versions.identity import identity
@@ -101,7 +100,6 @@ def _lock(folder: LearningFolder) -> AbstractContextManager[object]:
 
 
 def _start_cycle(config: LearnerConfig) -> subprocess.Popen[bytes]:
-    limit_openmp_spinning()
     command = module_command(
         "paceline.training.learner.cycle", config.model_dump_json(ensure_ascii=True), str(os.getpid())
     )

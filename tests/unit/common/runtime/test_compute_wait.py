@@ -35,4 +35,9 @@ def test_existing_openmp_settings_are_kept() -> None:
 
 
 def test_adapt_can_still_choose_its_own_spin_count_after_its_imports() -> None:
-    assert shown("paceline.training.learner.offline.__main__") == "None"
+    program = (
+        "import os, sys, paceline.training.learner.offline.__main__ as adapt; adapt.limit_openmp_spinning(7); "
+        "import paceline.verifier; print(os.environ['GOMP_SPINCOUNT'], 'torch' in sys.modules)"
+    )
+    environment = {name: value for name, value in os.environ.items() if name != "OMP_WAIT_POLICY"}
+    assert subprocess.check_output([sys.executable, "-c", program], env=environment, text=True) == "7 False\n"

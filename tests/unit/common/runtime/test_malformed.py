@@ -10,6 +10,7 @@ import pytest
 from paceline.common.runtime.rpc.calls import readable
 from paceline.common.runtime.rpc.server import CHANNEL_OPTIONS
 from paceline.common.types import wire
+from paceline.discovery.links import from_verify_results
 from paceline.draft.intake import MIN_CREDIT_BYTES, WINDOW_BYTES
 from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.v1 import common_pb2 as common
@@ -60,16 +61,19 @@ async def test_verifier_survives_malformed_rounds(
             await stream.write(message if isinstance(message, bytes) else message.SerializeToString())
         results: list[Any] = []
         while len(results) < 1 + len(BROKEN_ROUNDS):
-            results += verifier.VerifyBatchResult.FromString(await bounded(stream.read())).results
-        assert [result.WhichOneof("outcome") for result in results] == ["resync"] * len(BROKEN_ROUNDS) + ["verdict"]
+            message = verifier.VerifyBatchResult.FromString(await bounded(stream.read()))
+            results += [result.WhichOneof("outcome") for result in message.results]
+            results += ["verdict"] * len(message.verdicts.session_ids)
+        assert results == ["resync"] * len(BROKEN_ROUNDS) + ["verdict"]
         for _ in range(50):
             await stream.write(GARBAGE)
         later = wire.to_verify_task(verifier_kit.task(source, expected[:1], round_id=2))
         await stream.write(verifier.VerifyBatch(router_id="r1", tasks=[later]).SerializeToString())
-        while not (results := verifier.VerifyBatchResult.FromString(await bounded(stream.read())).results):
-            pass  # a heartbeat
-        (last,) = results
-        assert tuple(last.verdict.tokens) == expected[1:2]
+        results = []
+        while not results:  # heartbeats have none
+            message = verifier.VerifyBatchResult.FromString(await bounded(stream.read()))
+            results, _ = from_verify_results(message, pytest.fail)
+        assert [result.outcome.tokens for result in results] == [expected[1:2]]
     assert quiet(caplog)
     assert sum("cannot be decoded" in line for line in caplog.messages) == 1
 

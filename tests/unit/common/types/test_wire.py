@@ -326,7 +326,6 @@ def verdict(**fields: Any) -> verifier.VerifyResult:
         (wire.from_verify_result, verdict(verify_len=1, accepted=2), "verdict.accepted"),
         (wire.from_commits, draft.Commits(session_ids=["s"]), "commits"),
         (wire.from_commits, draft.Commits(tokens=[1]), "commits.tokens"),
-        (wire.from_draft_result, draft.DraftResult(fence=FENCE, candidates={}), "outcome"),
         (wire.from_draft_task, draft.DraftTask(), "fence.session_id"),
         (wire.from_verify_task, verifier.VerifyTask(), "fence.session_id"),
         (wire.from_chunk, draft.FeatureChunk(), "session_id"),

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from paceline.common.runtime.programs.locales import substitute_unencodable_output
-from paceline.common.runtime.programs.suggestions import suggesting_synonyms
+from paceline.common.runtime.programs.suggestions import suggesting_commands
 
 _OPTION = re.compile(r"--?[A-Za-z].*|--")  # a negative number is a value
 
@@ -36,7 +36,7 @@ class Command(click.Command):
         substitute_unencodable_output()
         arguments = sys.argv[1:] if arguments is None else arguments
         try:
-            with suggesting_synonyms(), self.make_context(self.name, list(arguments)) as ctx:
+            with suggesting_commands(), self.make_context(self.name, list(arguments)) as ctx:
                 return self.invoke(ctx)
         except click.ClickException as error:
             error.show()

@@ -1,11 +1,11 @@
-"""Suggests Paceline's command for another tool's verb. Click itself suggests corrections of typos."""
+"""Suggests a command for another tool's verb, or for a typo of one that click has not loaded yet."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import click
 
-from paceline.common.config.spelling import either
+from paceline.common.config.spelling import either, nearest
 
 # Other tools' verbs, with the commands that do their job. Each group offers those that it has.
 _SYNONYMS = {
@@ -26,19 +26,21 @@ _SYNONYMS = {
 
 
 @contextmanager
-def suggesting_synonyms() -> Iterator[None]:
+def suggesting_commands() -> Iterator[None]:
     """Reword the block's error for an unknown command."""
     try:
         yield
     except click.NoSuchCommand as error:
-        if error.ctx is None or not (commands := _synonyms(error.command_name, error.ctx)):
+        if error.ctx is None or not (commands := _similar_commands(error.command_name, error.ctx)):
             raise
         question = either([f"`{error.ctx.command_path} {command}`" for command in commands])
         raise click.UsageError(f"{error.message} Did you mean {question}?", error.ctx) from None
 
 
-def _synonyms(word: str, ctx: click.Context) -> list[str]:
+def _similar_commands(word: str, ctx: click.Context) -> list[str]:
     assert isinstance(ctx.command, click.Group)
-    known = {*ctx.command.list_commands(ctx), "--help", "--version"}
-    commands = next((commands for verbs, commands in _SYNONYMS.items() if word in verbs), ())
+    known = [*ctx.command.list_commands(ctx), "--help", "--version"]
+    commands = next((commands for verbs, commands in _SYNONYMS.items() if word in verbs), None)
+    if commands is None:
+        return [name] if (name := nearest(word, known)) else []
     return [command for command in commands if command.split()[0] in known]

@@ -31,9 +31,13 @@ _COMM_CHARS = 15  # Linux limit on thread names
 
 
 def limit_openmp_spinning(count: int = _SPIN_COUNT) -> None:
-    """Shorten OpenMP spin-waits, unless ``GOMP_SPINCOUNT`` or ``OMP_WAIT_POLICY`` is set. Call before loading torch."""
-    if "OMP_WAIT_POLICY" not in os.environ:
-        os.environ.setdefault("GOMP_SPINCOUNT", str(count))
+    """Shorten OpenMP spin-waits, unless the user has configured them. Call before loading torch.
+
+    A program's own ``count`` replaces the default, which importing its package may have set.
+    """
+    default = str(_SPIN_COUNT)
+    if "OMP_WAIT_POLICY" not in os.environ and os.environ.get("GOMP_SPINCOUNT", default) == default:
+        os.environ["GOMP_SPINCOUNT"] = str(count)
 
 
 class ComputeThread:

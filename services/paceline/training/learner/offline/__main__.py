@@ -20,7 +20,7 @@ _SPIN_COUNT = 50_000
 
 
 def run(options: Options) -> None:
-    limit_openmp_spinning(_SPIN_COUNT)  # before the training package sets its own
+    limit_openmp_spinning(_SPIN_COUNT)
     with loading():  # importing torch takes seconds
         from paceline.training.learner.offline.job import adapt  # noqa: PLC0415
         from paceline.training.learner.offline.progress import AdaptProgress  # noqa: PLC0415
