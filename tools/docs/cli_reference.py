@@ -21,7 +21,9 @@ DELEGATED = {
 }
 _INTRODUCTION = """\
 Every command also takes `--help` and `--version`. The services (`python -m paceline.router`, `.verifier`, `.draft`)
-take `--config FILE` and `--set KEY=VALUE` with the keys in [Configuration](configuration.md)."""
+take `--config FILE` and `--set KEY=VALUE` with the keys in [Configuration](configuration.md). For the tools that
+measure, plan and train, this page only names the options: their guides have examples, and `--help` describes each."""
+_TOOLS = ("adapt", "advise", "dataset", "drafter", "eval", "plan", "simulate", "train")
 _MIN_SHARING_COMMANDS = 4  # an option that this many commands declare alike is described once
 _HEADER = ("option", "description")
 
@@ -42,7 +44,9 @@ def commands(name: str = "paceline", command: click.Command = paceline) -> Itera
 
 
 def render() -> str:
-    uses = Counter(row for _, command in commands() for row in _option_rows(command))
+    uses = Counter(
+        row for name, command in commands() if name.split()[1] not in _TOOLS for row in _option_rows(command)
+    )
     frequent = [row for row, count in uses.items() if count >= _MIN_SHARING_COMMANDS]
     meanings = Counter(usage for usage, _ in frequent)
     shared = [(usage, text) for usage, text in frequent if meanings[usage] == 1]
@@ -69,6 +73,10 @@ def _section(name: str, command: click.Command, shared: Container[tuple[str, str
         # click leaves a paragraph unwrapped if it starts with a backspace character.
         yield f"```text{paragraph[1:]}\n```" if paragraph.startswith("\b") else prose(paragraph)
     rows = _option_rows(command)
+    if name.split()[1] in _TOOLS:
+        if rows:
+            yield f"Options: {_flags(rows)}."
+        return
     if name == "paceline chat":
         generate = _option_rows(dict(commands())["paceline generate"])
         alike = [row for row in rows if row in generate and row not in shared]
@@ -80,4 +88,4 @@ def _section(name: str, command: click.Command, shared: Container[tuple[str, str
 
 
 def _flags(rows: list[tuple[str, str]]) -> str:
-    return enumeration([f"`{usage.strip('`').split()[0]}`" for usage, _ in rows])
+    return enumeration([f"`{usage.strip('`').split()[0].rstrip(',')}`" for usage, _ in rows])

@@ -80,7 +80,7 @@ paceline serve --config paceline.yaml --set router.max_sessions=64
 that you start by itself takes its keys without its name, as in `--set max_sessions=64`, and has no `cache` section."""
 _ADVANCED_INTRODUCTION = """\
 Start with [Configuration](configuration.md), which has the common settings and shows how to set them. This page lists
-every key. Put a section's name before its keys, as in `router.credit`. Keys that several sections share come last."""
+the others. Put a section's name before its keys, as in `router.credit`. Keys that sections share come last."""
 _HEADER = ("key", "description", "default")
 _TYPE_NAMES = {
     "integer": "integer",
@@ -109,10 +109,12 @@ def common() -> str:
 
 
 def advanced() -> str:
+    common_keys = {key for keys in COMMON_KEYS.values() for key in keys}
     sections_by_row: dict[_Row, list[str]] = {}
     for section, schema in SECTIONS.items():
         for row in _rows(schema()):
-            sections_by_row.setdefault(row, []).append(section)
+            if f"{section}.{row.key.strip('`')}" not in common_keys:
+                sections_by_row.setdefault(row, []).append(section)
     rows_by_heading: dict[str, list[_Row]] = {section: [] for section in SECTIONS}
     for row, sections in sections_by_row.items():
         rows_by_heading.setdefault(enumeration(sections), []).append(row)
@@ -143,13 +145,15 @@ def _rows(defaults: StrictConfig, prefix: str = "") -> Iterator[_Row]:
             shown = json.dumps(default, ensure_ascii=False).replace(str(cache_root()), "$PACELINE_HOME")
             yield _Row(
                 key=f"`{prefix}{name}`",
-                description=_description(field.description or "", _valid_values(properties[name])),
+                description=_description(field.description or "", _valid_values(properties[name]), default),
                 default=f"`{shown}`",
             )
 
 
-def _description(text: str, values: str) -> str:
-    """Add the valid values, unless they are any of a type, which the default shows."""
+def _description(text: str, values: str, default: object) -> str:
+    """Add the valid values, except what the default shows: the type, and that null is allowed."""
+    if default is None:
+        values = values.removesuffix(" or `null`")
     return prose(text) if values in _TYPE_NAMES.values() else f"{prose(text)} \\[{values}]"
 
 

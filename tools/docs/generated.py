@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from tools.docs import chart, cli_reference, config_reference, grpc_reference, metrics_reference
+from tools.docs import chart, cli_reference, config_reference, metrics_reference
 from tools.docs.figures import pages as figures
 
 ROOT = Path(__file__).parents[2]
@@ -40,7 +40,6 @@ PAGES: dict[str, Callable[[], str]] = {
     "docs/advanced-settings.md": config_reference.advanced,
     "docs/cli.md": cli_reference.render,
     "docs/metrics.md": metrics_reference.render,
-    "docs/grpc.md": grpc_reference.public_api,
     "deploy/helm/paceline/values.yaml": chart.values,
     "deploy/helm/paceline/values.schema.json": chart.schema,
     "deploy/helm/paceline/files/defaults.json": chart.defaults,

@@ -15,7 +15,9 @@ SECTIONS = {
 
 
 def render() -> str:
-    parts = ["[Operations](guides/operate.md) explains scraping and alerts."]
+    parts = [
+        "[Operations](guides/operate.md) explains scraping and alerts. For queries, see the dashboard, `deploy/grafana/paceline.json`."
+    ]
     for export, metrics in all_metrics().items():
         title, summary = SECTIONS[export]
         rows = (
@@ -24,7 +26,7 @@ def render() -> str:
                 metric.kind.value,
                 ", ".join(f"`{label}`" for label in metric.labels),
                 ", ".join(metric.services),
-                prose(metric.help) + (f" Example: `{metric.query}`" if metric.query not in ("", metric.name) else ""),
+                prose(metric.help),
             )
             for metric in metrics
         )

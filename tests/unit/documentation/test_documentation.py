@@ -38,20 +38,13 @@ def test_a_stale_page_is_reported_and_rewritten(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "setting",
-    ["verifier.engine.kv_tokens", "draft.continuation.ttl_s", "router.telemetry.otlp_endpoint", "cache.redis"],
+    ["verifier.engine.dtype", "draft.continuation.ttl_s", "router.telemetry.level", "cache.redis_bytes"],
 )
 def test_a_setting_is_under_one_heading_that_names_its_section(setting: str) -> None:
     section, key = setting.split(".", 1)
     parts = config_reference.advanced().split("\n## ")
     headings = [part.partition("\n")[0] for part in parts if f"| `{key}` | " in part]
     assert sum(section in heading for heading in headings) == 1
-
-
-def test_the_grpc_page_defines_the_types_that_it_links_to_and_no_others() -> None:
-    text = (DOCS / "grpc.md").read_text()
-    defined = set(re.findall(r"^### (.+)", text, re.MULTILINE))
-    assert defined == set(re.findall(r"\[([\w.]+)\]\(#", text))
-    assert "SamplingOptions" in defined
 
 
 def test_each_shared_option_has_one_meaning() -> None:
@@ -137,6 +130,12 @@ def test_the_figures_name_only_stored_reports() -> None:
     names = {name for group in parentheses for name in re.findall(r"\w+", group)}
     assert names
     assert names - {path.stem for path in (ROOT / "bench/results").iterdir()} == set()
+
+
+def test_the_grpc_page_names_every_method_and_the_metadata_of_the_protocol() -> None:
+    proto = (ROOT / "proto/paceline/v1/generation.proto").read_text()
+    names = re.findall(r"rpc (\w+)", proto) + re.findall(r"`(paceline-[a-z-]+)", proto)
+    assert [name for name in names if f"`{name}" not in (DOCS / "grpc.md").read_text()] == []
 
 
 def test_every_stored_report_belongs_to_a_benchmark() -> None:

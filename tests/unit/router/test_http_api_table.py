@@ -1,8 +1,8 @@
-"""Checks docs/api.md against the parsers: every row's example behaves as stated, and every field has a row."""
+"""Checks docs/api.md against the parsers: every field has a row, and behaves as that row states."""
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,7 +13,7 @@ from paceline.router.http.requests import CHAT_FIELDS, COMPLETION_FIELDS, parse_
 from paceline.router.http.responses import request as responses
 
 TABLES = Path(__file__).parents[3] / "docs" / "api.md"
-_ROW = re.compile(r"\| `(\w+)` \| `(.+?)` \| (accepted|rejected) \| .*\|")
+EXAMPLES = json.loads(Path(__file__).with_name("http_field_examples.json").read_text(encoding="utf-8"))
 
 
 class Endpoint(NamedTuple):
@@ -25,39 +25,41 @@ class Endpoint(NamedTuple):
 
 
 ENDPOINTS = {
-    "`POST /v1/completions`": Endpoint(parse_completion, {"prompt": "x"}, frozenset(COMPLETION_FIELDS)),
-    "`POST /v1/chat/completions`": Endpoint(
-        parse_chat, {"messages": [{"role": "user", "content": "x"}]}, frozenset(CHAT_FIELDS)
-    ),
-    "`POST /v1/responses`": Endpoint(
+    "completions": Endpoint(parse_completion, {"prompt": "x"}, frozenset(COMPLETION_FIELDS)),
+    "chat": Endpoint(parse_chat, {"messages": [{"role": "user", "content": "x"}]}, frozenset(CHAT_FIELDS)),
+    "responses": Endpoint(
         responses.parse_response, {"input": "x"}, frozenset(responses.FIELDS - set(responses.CHAT_PASSTHROUGH))
     ),
-    "`POST /v1/messages`": Endpoint(
+    "messages": Endpoint(
         anthropic.parse_message_request,
         {"messages": [{"role": "user", "content": "x"}], "max_tokens": 9},
         frozenset(anthropic.FIELDS - anthropic.CHAT_PASSTHROUGH),
     ),
 }
-COMMON = "All generation endpoints"
+HEADINGS = {
+    "common": "All generation endpoints",
+    "completions": "`POST /v1/completions`",
+    "chat": "`POST /v1/chat/completions`",
+    "responses": "`POST /v1/responses`",
+    "messages": "`POST /v1/messages`",
+}
+TEXT_AND_CHAT = ("completions", "chat")
 
 
-def rows() -> Iterator[tuple[str, str, str, str]]:
-    """Yield the section heading, field, example and status of each row."""
-    for section in TABLES.read_text(encoding="utf-8").split("\n## ")[1:]:
-        heading = section.partition("\n")[0]
-        for line in section.splitlines():
-            if heading in {COMMON, *ENDPOINTS} and line.startswith("| `"):
-                row = _ROW.fullmatch(line)
-                assert row, f"malformed row: {line}"
-                yield heading, row[1], row[2], row[3]
+def treatments(table: str) -> dict[str, str]:
+    """Return what a table says of each field."""
+    section = TABLES.read_text(encoding="utf-8").partition(f"\n## {HEADINGS[table]}\n")[2]
+    rows = section.partition("| fields | treatment |\n| --- | --- |\n")[2].partition("\n\n")[0].splitlines()
+    cells = [row.strip("| ").split(" | ") for row in rows]
+    return {field: treatment for fields, treatment in cells for field in re.findall(r"\w+", fields)}
 
 
-@pytest.mark.parametrize(("heading", "field", "example", "status"), list(rows()))
-def test_row_matches_the_parser(heading: str, field: str, example: str, status: str) -> None:
-    given = json.loads("{" + example + "}")
+@pytest.mark.parametrize(
+    ("table", "status", "field", "given"), [(table, *example) for table in EXAMPLES for example in EXAMPLES[table]]
+)
+def test_example_matches_the_parser(table: str, status: str, field: str, given: dict[str, Any]) -> None:
     assert field in given
-    first, second, *_ = ENDPOINTS.values()
-    for endpoint in (first, second) if heading == COMMON else (ENDPOINTS[heading],):
+    for endpoint in map(ENDPOINTS.__getitem__, TEXT_AND_CHAT if table == "common" else [table]):
         if status == "accepted":
             endpoint.parse(endpoint.body | given)
             continue
@@ -66,10 +68,13 @@ def test_row_matches_the_parser(heading: str, field: str, example: str, status: 
         assert caught.value.field.split(".")[0] == field
 
 
-def test_every_field_is_in_its_table() -> None:
-    documented: dict[str, set[str]] = {}
-    for heading, field, _, _ in rows():
-        documented.setdefault(heading, set()).add(field)
-    for heading, endpoint in ENDPOINTS.items():
-        known = documented[heading] | (documented[COMMON] if "completions" in heading else set())
-        assert known == endpoint.fields, heading
+@pytest.mark.parametrize("table", HEADINGS)
+def test_a_table_rejects_the_fields_without_an_accepted_example(table: str) -> None:
+    accepted = {field for status, field, _ in EXAMPLES[table] if status == "accepted"}
+    expected = {field: field not in accepted for _, field, _ in EXAMPLES[table]}
+    assert {field: treatment == "Rejected" for field, treatment in treatments(table).items()} == expected
+
+
+@pytest.mark.parametrize("name", ENDPOINTS)
+def test_every_field_is_in_its_table(name: str) -> None:
+    assert {*treatments(name), *(treatments("common") if name in TEXT_AND_CHAT else ())} == ENDPOINTS[name].fields
