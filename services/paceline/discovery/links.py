@@ -22,6 +22,7 @@ from paceline.common.runtime.rpc.calls import readable
 from paceline.common.runtime.rpc.server import MAX_MESSAGE_BYTES
 from paceline.common.runtime.rpc.status import RETRY_AFTER_KEY, error_from
 from paceline.common.runtime.rpc.trust import Connect
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types import wire
 from paceline.common.types.draft_tree import Commits, Trees, count_sessions
 from paceline.common.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable, reason_of
@@ -93,7 +94,7 @@ class WorkerAdapter[TaskT: Task](Protocol):
     def stub(self, channel: grpc.aio.Channel) -> Any: ...
 
     async def handshake(self, stub: Any, timeout_s: float) -> Info:
-        """Fetch everything that the router needs before it can use the worker. Raises PacelineError."""
+        """Fetch what the router needs before it can use the worker. Raises PacelineError or AioRpcError."""
         ...
 
     def encode(self, router_id: str, tasks: Sequence[TaskT]) -> Any: ...
@@ -277,7 +278,10 @@ class Link[TaskT: Task]:
     async def _serve(self, channel: grpc.aio.Channel) -> None:
         """Connect and serve until the connection is lost, then raise the cause."""
         stub = self._adapter.stub(readable(channel))
-        info = await self._adapter.handshake(stub, DESCRIBE_TIMEOUT_S)
+        try:
+            info = await self._adapter.handshake(stub, DESCRIBE_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            raise error_of(error) from error
         self.counters.connects += 1
         self._router_id = f"{self._base_id}.{self.counters.connects}"
         self._lost.clear()
@@ -299,9 +303,7 @@ class Link[TaskT: Task]:
             self._stub = None
             self._outbox.clear()
             self.counters.losses += 1
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
             call.cancel()
             self._listener.down(self._adapter.side, self.address)
 
@@ -432,11 +434,7 @@ class DraftAdapter:
         return draft_grpc.DraftServiceStub(channel)  # type: ignore[no-untyped-call]
 
     async def handshake(self, stub: Any, timeout_s: float) -> Info:
-        try:
-            description = await stub.Describe(common.DescribeRequest(), timeout=timeout_s)
-        except grpc.aio.AioRpcError as error:
-            raise error_of(error) from error
-        return wire.from_draft_description(description)
+        return wire.from_draft_description(await stub.Describe(common.DescribeRequest(), timeout=timeout_s))
 
     def encode(self, router_id: str, tasks: Sequence[DraftTask | Commits]) -> Any:
         return wire.to_draft_batch(router_id, tasks)
@@ -479,12 +477,8 @@ class VerifierAdapter:
         return verifier_grpc.VerifierServiceStub(channel)  # type: ignore[no-untyped-call]
 
     async def handshake(self, stub: Any, timeout_s: float) -> Info:
-        try:
-            description = await stub.Describe(common.DescribeRequest(), timeout=timeout_s)
-            info = wire.from_verifier_description(description)
-            await self._codecs.fetch(stub, info, timeout_s)
-        except grpc.aio.AioRpcError as error:
-            raise error_of(error) from error
+        info = wire.from_verifier_description(await stub.Describe(common.DescribeRequest(), timeout=timeout_s))
+        await self._codecs.fetch(stub, info, timeout_s)
         self._lag, self._sent_interval_s = ReadLag(), 0.0
         return info
 

@@ -25,6 +25,7 @@ from paceline.common.runtime.programs.command import EXIT_RETRY
 from paceline.common.runtime.programs.process import ReadyLine, parse_address, parse_notice, parse_ready
 from paceline.common.runtime.programs.pulse import FROZEN_TIMEOUT_S, wait_until_frozen
 from paceline.common.runtime.programs.stop_order import SUPERVISOR_VARIABLE, StopPipe
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.errors import InvalidRequest, StartFailed
 
 POLL_S = 0.05
@@ -175,9 +176,7 @@ class Child:
             _kill(descendants)
 
     async def _end(self, grace_s: float) -> None:
-        if self._watcher is not None:
-            self._watcher.cancel()  # aborts a restart in progress
-            await asyncio.gather(self._watcher, return_exceptions=True)
+        await cancel_and_wait(self._watcher)  # aborts a restart in progress
         if self._process is not None and self._process.returncode is None:
             await self._terminate(self._process, signal.SIGTERM, grace_s)
 

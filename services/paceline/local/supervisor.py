@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from paceline.common.runtime.programs.process import ReadyLine
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.local.child import Child, Observer, ProcessSpec
 
 DependentSpec = Callable[[Mapping[str, str]], ProcessSpec]
@@ -32,9 +33,7 @@ class Supervisor:
         try:
             return list(await asyncio.gather(*tasks))
         except BaseException:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
             await self.stop()
             raise
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from paceline.common.config.router import RouterConfig
 from paceline.common.runtime.rpc.trust import Trust
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.draft_tree import Trees
 from paceline.common.types.errors import PacelineError, Unavailable
 from paceline.common.types.messages import DraftResult, StepReport
@@ -205,9 +206,7 @@ class Driver:
 
     async def close(self) -> None:
         """Give pending releases a moment to finish, then close all links."""
-        if self._registry_task is not None:
-            self._registry_task.cancel()
-            await asyncio.gather(self._registry_task, return_exceptions=True)
+        await cancel_and_wait(self._registry_task)
         self.flush()
         if self._timer is not None:
             self._timer[1].cancel()
@@ -215,9 +214,7 @@ class Driver:
         if self._calls:
             await asyncio.wait(self._calls, timeout=CLOSE_TIMEOUT_S)
         await asyncio.gather(*(link.close() for link in self._links.values()))
-        for call in self._calls:
-            call.cancel()
-        await asyncio.gather(*self._calls, return_exceptions=True)
+        await cancel_and_wait(*self._calls)
         if self._timer is not None:  # links going down may have set it again
             self._timer[1].cancel()
 

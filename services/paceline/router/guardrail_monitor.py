@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from paceline.common.config.router import RouterConfig
 from paceline.common.runtime.rate_limited_log import RateLimitedLogger
 from paceline.common.runtime.reloader import Reloader
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.errors import InvalidRequest
 from paceline.common.types.facts import RequestFact, RoundFact
 from paceline.common.types.params import SpeculationMode
@@ -114,9 +115,7 @@ class GuardrailMonitor:
         self._tasks = [asyncio.create_task(loop) for loop in loops]
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         if self._tasks:
             self._tasks = []
             await self._sync_all()

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from paceline.autoscaler.planning.decision import Decision
 from paceline.autoscaler.planning.settings import Goals
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.errors import StartFailed
 from paceline.common.types.workers import Side
 from paceline.local.child import Child, ChildState, ProcessSpec
@@ -62,10 +63,7 @@ class ProcessPools:
 
     async def close(self) -> None:
         """Leave all processes to the supervisor."""
-        tasks = [*self._starting.values(), *self._leaving.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._starting.values(), *self._leaving.values())
 
     def _names(self, side: Side) -> list[str]:
         return [f"{side.value}-{index}" for index in range(self._goals.limits(side).max)]
@@ -95,9 +93,7 @@ class ProcessPools:
         del self._starting[child]
 
     async def _remove(self, child: Child) -> None:
-        if (starting := self._starting.pop(child, None)) is not None:
-            starting.cancel()
-            await asyncio.gather(starting, return_exceptions=True)
+        await cancel_and_wait(self._starting.pop(child, None))
         await child.stop(DRAIN_TIMEOUT_S + self._supervisor.grace_s)
         del self._supervisor.children[child.spec.name]
         del self._leaving[child]

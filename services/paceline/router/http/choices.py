@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
 
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.requests import MAX_CHOICES, SEED_BITS, Request, Started, StreamEvent
 from paceline.router.backend import Backend
 from paceline.router.http.requests import ParsedRequest
@@ -95,6 +96,4 @@ async def _merged_choices(backend: Backend, meter: Meter) -> AsyncGenerator[list
                 changed.clear()
                 await changed.wait()
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)

@@ -4,15 +4,16 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
 from paceline.common.config.router import RouterConfig
+from paceline.common.redis_client.discovery import run_blocking
 from paceline.common.runtime.rate_limited_log import RateLimitedLogger
 from paceline.common.runtime.reloader import Reloader
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.runtime.threads.bounded_thread import BoundedThread
 from paceline.common.types.errors import InvalidRequest, NotFound, Unavailable
 from paceline.common.types.requests import REPLAY_OF, Model, Quota, Request, RouteChoice
@@ -57,9 +58,8 @@ def check_routes(config: RouterConfig) -> None:
         try:
             load_routes(read_routes_config(config.routes_file))
         except InvalidRequest:
-            with ThreadPoolExecutor(1) as thread:  # the caller's thread may already have an event loop
-                if thread.submit(asyncio.run, restore()).result() is None:
-                    raise
+            if run_blocking(restore()) is None:
+                raise
 
 
 class RouteTable:
@@ -98,9 +98,7 @@ class RouteTable:
         self._watcher = asyncio.create_task(self._watch_files())
 
     async def close(self) -> None:
-        if self._watcher is not None:
-            self._watcher.cancel()
-            await asyncio.gather(self._watcher, return_exceptions=True)
+        await cancel_and_wait(self._watcher)
         self._thread.close()
         await self._archive.close()
 

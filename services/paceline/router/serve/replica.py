@@ -14,6 +14,7 @@ from paceline.common.runtime.machine.ports import shared_socket
 from paceline.common.runtime.rpc.certificates import Certificates
 from paceline.common.runtime.rpc.server import READINESS, health_servers
 from paceline.common.runtime.rpc.trust import metrics_token
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.errors import Unavailable
 from paceline.router.backend import Backend, LazyBackend
 from paceline.router.grpc.service import grpc_ingress
@@ -167,9 +168,7 @@ class Replica:
         """
         drain_timeout_s = self._config.drain_timeout_s
         deadline = time.monotonic() + drain_timeout_s
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         await self._set_health(serving=False, ready=False)
         grpc_stopping, _ = await asyncio.gather(
             self._grpc.go_away(drain_timeout_s + ABORT_GRACE_S), self._drain_http(linger_s)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.errors import PacelineError, StaleLease, Unavailable
 from paceline.common.types.requests import Request
 from paceline.router.placement.ticket import Ticket, Work
@@ -193,10 +194,7 @@ class Metering:
     async def close(self) -> None:
         if self._saves:
             await asyncio.wait(self._saves, timeout=CLOSE_TIMEOUT_S)
-        tasks = [*self._saves, *filter(None, [self._ticker])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._saves, self._ticker)
 
     def _settle(self, bill: Bill) -> None:
         self._bills.remove(bill)

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from paceline.common.runtime.rate_limited_log import RateLimitedLogger
 from paceline.common.runtime.rpc.calls import Context, abort_on_error
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.runtime.worker.streams import RouterStream, Streams, reading
 from paceline.common.types import wire
 from paceline.common.types.errors import InvalidRequest, draining_refusal
@@ -109,9 +110,7 @@ class WorkerService(ABC):
     async def stop(self) -> None:
         """End the streams, so that routers look for another worker, and stop working."""
         self._streams.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         for runner in self._runners:
             runner.close()
 

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from paceline.common.config.router import RouterConfig
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.runtime.threads.offload import INLINE_BYTES, offload
 from paceline.common.types.errors import Overloaded, Unavailable
 from paceline.router.http.storage.memory import MemoryStore
@@ -91,10 +92,7 @@ class Storage:
             await asyncio.wait(self._tasks, timeout=CLOSE_WAIT_S)
         if self._tasks:
             log.warning("stopping without %d writes of responses or idempotency keys", len(self._tasks))
-        tasks = [*self._tasks, *self._sweeps.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks, *self._sweeps.values())
         await asyncio.gather(*(store.close() for store in {self.texts, self.keys}))
 
     async def _sweep(self, store: Store, space: Space) -> None:

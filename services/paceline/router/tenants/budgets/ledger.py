@@ -13,6 +13,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.errors import BudgetExceeded, Unavailable
 from paceline.common.types.requests import Budget
 from paceline.router.tenants.budgets.stores import Account, Counters, CounterStore
@@ -153,9 +154,7 @@ class BudgetLedger:
         await self._sync_in_batches([*self._unsaved, *(known - self._unsaved)])
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         if self._counters:  # this router may hold the last copy of them
             with suppress(TimeoutError):
                 async with asyncio.timeout(CLOSE_TIMEOUT_S):
