@@ -4,8 +4,8 @@ import asyncio
 import importlib.util
 import math
 import sys
-from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, cast
@@ -148,10 +148,7 @@ def command(
     answer_field: str | None,
     schema: Path | None,
     baseline_file: Path | None,
-    max_score_drop: float | None,
-    max_acceptance_drop: float | None,
-    max_speedup_drop: float | None,
-    max_throughput_drop: float | None,
+    **max_drops: float | None,
 ) -> None:
     """Measure a running cluster's speed-up on PROMPTS, a file or a folder of JSON, CSV or text files.
 
@@ -171,13 +168,7 @@ def command(
         raise InvalidRequest("--speculation", expected="auto or a whole number K", got=speculation)
     parse_speculation(speculation, "")  # validates the value
     evaluation = Evaluation(speculation=speculation, concurrency=concurrency, options=options)
-    tolerances = _tolerances(
-        baseline_file,
-        score=max_score_drop,
-        acceptance=max_acceptance_drop,
-        speedup=max_speedup_drop,
-        throughput=max_throughput_drop,
-    )
+    tolerances = _tolerances(baseline_file, max_drops)
     if scorer is None and (answers is not None or answer_field or schema is not None):
         raise BadInput("--answers, --answer-field and --schema require --scorer")
     check_outputs(prompts, answers, schema)
@@ -187,7 +178,8 @@ def command(
     if baseline is not None and baseline_file is not None:
         check_comparable(baseline, baseline_file, evaluation, grader)
 
-    interrupted = _run_until_interrupted(_run(evaluation, address, api_key, tls, drafters, baseline=baseline))
+    connect = partial(AsyncClient, address, api_key=api_key, credentials=tls.credentials)
+    interrupted = _run_until_interrupted(_run(evaluation, connect, drafters, baseline))
     if not evaluation.complete:
         raise KeyboardInterrupt
     click.echo(printable(render(evaluation, markdown=markdown), "\n"))
@@ -205,7 +197,8 @@ def command(
     _exit_unless_passed(scores, comparison, interrupted=interrupted)
 
 
-def _tolerances(baseline_file: Path | None, **drops: float | None) -> Tolerances:
+def _tolerances(baseline_file: Path | None, max_drops: Mapping[str, float | None]) -> Tolerances:
+    drops = {field.name: max_drops[f"max_{field.name}_drop"] for field in fields(Tolerances)}
     given = {name: drop for name, drop in drops.items() if drop is not None}
     for name, drop in given.items():
         if baseline_file is None:
@@ -264,15 +257,9 @@ def _require_plotting() -> None:
 
 
 async def _run(
-    evaluation: Evaluation,
-    address: str | None,
-    api_key: str | None,
-    tls: IngressTls,
-    drafters: Sequence[str],
-    *,
-    baseline: Report | None,
+    evaluation: Evaluation, connect: Callable[[], AsyncClient], drafters: Sequence[str], baseline: Report | None
 ) -> None:
-    async with AsyncClient(address, api_key=api_key, credentials=tls.credentials) as client:
+    async with connect() as client:
         model = _model(await client.models(), evaluation.options.model)
         offered = (DEFAULT, *model.drafters)
         unknown = [name for name in drafters if name not in offered]

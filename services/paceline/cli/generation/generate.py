@@ -85,7 +85,8 @@ def command(
     text = _prompt(prompt)
     request = build_request(**options)
     if json_schema is not None:
-        request["json_schema"] = _schema_text(json_schema)
+        schema = read_schema(Path("/dev/stdin" if json_schema == "-" else json_schema), "--json-schema")
+        request["json_schema"] = json.dumps(schema, ensure_ascii=False)
     color = stdout_uses_color(not no_color) and not as_json
     with Client(address, api_key=api_key, credentials=tls.credentials, retry=INTERACTIVE_RETRY) as client:
 
@@ -141,11 +142,6 @@ def _read_image(path: Path) -> bytes:
         problem = f"{path} {size}, and the limit is {MAX_FILE_BYTES >> 20} MiB"
         raise InvalidRequest("--image", problem=problem, hint="scale the image down")
     return content
-
-
-def _schema_text(name: str) -> str:
-    path = Path("/dev/stdin" if name == "-" else name)
-    return json.dumps(read_schema(path, "--json-schema"), ensure_ascii=False)
 
 
 def _discard(text: str) -> None:

@@ -366,9 +366,10 @@ def warm(
     read = partial(read_prompts, prompts, prompt_format)
     count = sum(1 for _ in read())  # also finds an invalid line before anything is sent
     options = PromptOptions(max_tokens=1, model=model)
+    connect = partial(AsyncClient, address, api_key=api_key, credentials=tls.credentials)
     start_s = time.perf_counter()
     try:
-        asyncio.run(_warm(read, count, address, api_key, tls, options=options, concurrency=concurrency))
+        asyncio.run(_warm(connect, read, count, options, concurrency))
     except ExceptionGroup as failed:
         raise failed.exceptions[0] from None  # report the first failed request
     seconds = time.perf_counter() - start_s
@@ -379,16 +380,13 @@ def warm(
 
 
 async def _warm(
+    connect: Callable[[], AsyncClient],
     read: Callable[[], Iterator[Prompt]],
     count: int,
-    address: str | None,
-    api_key: str | None,
-    tls: IngressTls,
-    *,
     options: PromptOptions,
     concurrency: int,
 ) -> None:
-    async with AsyncClient(address, api_key=api_key, credentials=tls.credentials) as client:
+    async with connect() as client:
         with count_progress("prompts", 2 * count) as step:
             for _ in range(2):
                 waiting = read()

@@ -1,7 +1,7 @@
 """Speculation statistics from a router's metrics, summed over its replicas."""
 
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any
 
 from paceline.common.types.facts import AheadOutcome
@@ -101,13 +101,7 @@ class SpeculationStats:
     def drafts(self) -> DraftCounters:
         """Totals over all drafters."""
         counters = self.drafters.values()
-        return DraftCounters(
-            sum(counter.rounds for counter in counters),
-            sum(counter.committed for counter in counters),
-            sum(counter.accepted for counter in counters),
-            sum(counter.rejected for counter in counters),
-            sum(counter.trimmed for counter in counters),
-        )
+        return DraftCounters(*(sum(getattr(one, field.name) for one in counters) for field in fields(DraftCounters)))
 
     def as_json(self, tokens_per_s: float | None) -> dict[str, Any]:
         return {

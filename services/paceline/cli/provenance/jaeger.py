@@ -47,10 +47,14 @@ def id_tags(lookup_id: str) -> list[tuple[str, str]]:
 def find_spans(url: str, lookup_id: str, service: str, since: float) -> list[Span]:
     """Return the spans of the trace with this ID, or else of those with one of its ``id_tags``. Raises Failure."""
     problems = []
-    for api, find in (("/api/v3/traces", _find_v3), ("/api/traces", _find_legacy)):
+    apis = ("/api/v3/traces", _v3_spans, _search_v3), ("/api/traces", _legacy_spans, _search_legacy)
+    for api, parse, search in apis:
         try:
             with create_client(httpx, base_url=url, timeout=TIMEOUT_S) as client:
-                return find(client, lookup_id, service, since)
+                if _TRACE_ID.fullmatch(lookup_id) and (response := client.get(f"{api}/{lookup_id}")).is_success:
+                    return list(parse(response.json()))
+                searches = (search(client, *tag, service, since) for tag in id_tags(lookup_id))
+                return next(filter(None, searches), [])
         except BrokenSetting as error:
             raise Failure(f"{url}: {error}") from error
         except httpx.HTTPStatusError as error:
@@ -61,13 +65,6 @@ def find_spans(url: str, lookup_id: str, service: str, since: float) -> list[Spa
         except MALFORMED:
             problems.append(f"an unexpected response from {api}")
     raise Failure(f"--jaeger: expected Jaeger's query API at {url}, got {' and '.join(problems)}")
-
-
-def _find_v3(client: httpx.Client, lookup_id: str, service: str, since: float) -> list[Span]:
-    if _TRACE_ID.fullmatch(lookup_id) and (response := client.get(f"/api/v3/traces/{lookup_id}")).is_success:
-        return list(_v3_spans(response.json()))
-    searches = (_search_v3(client, *tag, service, since) for tag in id_tags(lookup_id))
-    return next(filter(None, searches), [])
 
 
 def _search_v3(client: httpx.Client, key: str, value: str, service: str, since: float) -> list[Span]:
@@ -106,13 +103,6 @@ def _v3_value(value: Any) -> Any:
     if "arrayValue" in value:
         return [_v3_value(item) for item in value["arrayValue"].get("values", ())]
     return int(value["intValue"]) if "intValue" in value else next(iter(value.values()), None)
-
-
-def _find_legacy(client: httpx.Client, lookup_id: str, service: str, since: float) -> list[Span]:
-    if _TRACE_ID.fullmatch(lookup_id) and (response := client.get(f"/api/traces/{lookup_id}")).is_success:
-        return _legacy_spans(response.json())
-    searches = (_search_legacy(client, *tag, service, since) for tag in id_tags(lookup_id))
-    return next(filter(None, searches), [])
 
 
 def _search_legacy(client: httpx.Client, key: str, value: str, service: str, since: float) -> list[Span]:

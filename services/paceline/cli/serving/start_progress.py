@@ -57,12 +57,9 @@ class StartProgress:
         since = self._loading.pop(name, None)
         if state is ChildState.STARTING:
             self._loading[name] = now
-        text = {ChildState.STARTING: "starting", ChildState.STOPPED: "stopped", ChildState.FAILED: "failed"}.get(
-            state, state.value
-        )
         first = detail.partition("\n")[0]
         elapsed = f" after {now - since:.1f} s" if since is not None and state is ChildState.READY else ""
-        line = f"{now - self._began:6.1f} s  {name}: {text}{elapsed}{f' ({first})' if first else ''}"
+        line = f"{now - self._began:6.1f} s  {name}: {state.value}{elapsed}{f' ({first})' if first else ''}"
         self.note(line)
         if self._loading:
             activity = f"loading {', '.join(self._loading)}"

@@ -3,7 +3,7 @@
 import shutil
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
@@ -19,7 +19,7 @@ from paceline.cache.targets.plan import DEEPSPEC_LAYERS, DEEPSPEC_SOURCE, DEEPSP
 from paceline.cache.targets.registry import DATASET_REGISTRY_KEY, Dataset, describe_folder, parse_registry
 from paceline.cache.targets.verify import IntegrityReport, verify
 from paceline.cache.targets.writer import SHARD_BYTES
-from paceline.cli.common.delegate import exec_module
+from paceline.cli.common.delegate import delegating_command
 from paceline.cli.common.model_sizes import BUILTIN_MODEL_NAMES, model_size
 from paceline.cli.common.options import json_option
 from paceline.common.redis_client.shared_hash import RedisHash
@@ -31,18 +31,14 @@ from paceline.common.types.errors import InvalidRequest
 _FOLDER = click.Path(path_type=Path)
 MAX_LISTED = 20  # longer lists are truncated
 DAY_S = 86_400.0
-
-
-def _redis_option[C: Callable[..., Any]](command: C) -> C:
-    return click.option(
-        "--redis",
-        "url",
-        required=True,
-        envvar="PACELINE_REDIS",
-        metavar="URL",
-        help="URL of a Redis server that all machines can reach, as in `verifier.cache.redis`. [default: "
-        "$PACELINE_REDIS]",
-    )(command)
+_redis_option = click.option(
+    "--redis",
+    "url",
+    required=True,
+    envvar="PACELINE_REDIS",
+    metavar="URL",
+    help="URL of a Redis server that all machines can reach, as in `verifier.cache.redis`. [default: $PACELINE_REDIS]",
+)
 
 
 @click.group("dataset")
@@ -50,11 +46,8 @@ def command() -> None:
     """Manage target caches: the target model's completions and hidden states, in DeepSpec's format."""
 
 
-@command.command("capture", add_help_option=False, context_settings={"ignore_unknown_options": True})
-@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-def capture(arguments: tuple[str, ...]) -> None:
-    """Generate completions with the target model and record its hidden states."""
-    exec_module("paceline.training.capture", arguments)
+_CAPTURE_SUMMARY = "Generate completions with the target model and record its hidden states."
+command.add_command(delegating_command("capture", "paceline.training.capture", _CAPTURE_SUMMARY))
 
 
 @command.command("verify")
