@@ -270,11 +270,6 @@ class LocalWorkers:
             return verifiers
         return verifiers + drafts
 
-    async def _switch_to_draft_model(self, trial: Trial, speedup: float) -> None:
-        """Restart the draft workers with the next candidate. Requests go on meanwhile, without drafts."""
-        if await asyncio.to_thread(self._planner.replace_drafter, trial, speedup):
-            await self._replace_draft_workers()
-
     async def _replace_draft_workers(self) -> None:
         for name in (f"draft-{index}" for index in range(self.spec.drafts)):
             await self._supervisor.children[name].replace(self._worker_spec(name), self.spec.stop_grace_s)
@@ -380,7 +375,8 @@ class LocalCluster(LocalWorkers):
             trial.progress("draft: vLLM cannot unload its head; --draft-model none starts without it")
             return
         try:
-            await self._switch_to_draft_model(trial, speedup)
+            if await asyncio.to_thread(self._planner.replace_drafter, trial, speedup):
+                await self._replace_draft_workers()  # requests go on meanwhile, without drafts
         except (PacelineError, OSError) as error:
             trial.progress(f"warning: cannot switch drafters: {error}")
 

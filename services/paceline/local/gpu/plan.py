@@ -69,7 +69,7 @@ def plan_gpus(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu], *, is
     Raises DoesNotFit, or InvalidRequest for wrong arguments or too few GPUs.
     """
     is_hybrid = _is_hybrid(spec, models)
-    if is_hybrid and _has_no_head(spec):
+    if is_hybrid and not vllm_launch.configures_head(Configurations(spec).verifier.engine.vllm.args):
         spec = with_default_draft_tokens(spec, _HYBRID_DRAFT_TOKENS)
     configs = Configurations(spec)
     make_plan = partial(_plan_with_draft, models=models, gpus=gpus, is_tight=is_tight)
@@ -126,10 +126,6 @@ def _plan_with_draft(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu]
 def _is_hybrid(spec: ClusterSpec, models: Checkpoints) -> bool:
     engine = Configurations(spec).verifier.engine
     return engine.model in models and model_size(models[engine.model], engine.dtype, engine.vllm.args).state_bytes > 0
-
-
-def _has_no_head(spec: ClusterSpec) -> bool:
-    return not vllm_launch.configures_head(Configurations(spec).verifier.engine.vllm.args)
 
 
 def with_default_draft_tokens(spec: ClusterSpec, count: int) -> ClusterSpec:

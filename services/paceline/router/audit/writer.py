@@ -300,7 +300,7 @@ class AuditWriter:
         if not self._files:
             return
         with suppress(OSError):
-            names = await asyncio.wrap_future(self._maintenance_thread.submit(self._list_names))
+            names = set(await asyncio.wrap_future(self._maintenance_thread.submit(list_log_files, self._folder)))
             if new := sorted(names - self._named - {file.name for file in tuple(self._files)}):
                 self._enqueue([{"kind": "files", "names": new[-MAX_NAMED_FILES:]}])
             self._named = names
@@ -355,6 +355,3 @@ class AuditWriter:
     def _release(self) -> None:
         for file in tuple(self._files):
             file.close()
-
-    def _list_names(self) -> set[str]:
-        return set(list_log_files(self._folder))

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping
 from contextlib import aclosing
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 import grpc
@@ -41,21 +41,13 @@ _RETRY_NUMBER = re.compile(r"[0-9]{1,9}")
 _KEEP_ALIVE = generation.GenerateResponse()
 
 
+@dataclass(frozen=True, eq=False)
 class GenerationService(generation_grpc.GenerationServiceServicer):
-    def __init__(
-        self,
-        backend: Backend,
-        keys: Keys,
-        *,
-        http_port: int = 0,
-        slow_reader_s: float = SLOW_READER_S,
-        keep_alive_s: float = 0.0,
-    ) -> None:
-        self._keep_alive_s = keep_alive_s
-        self._backend = backend
-        self._keys = keys
-        self._slow_reader_s = slow_reader_s
-        self._http_port = http_port
+    backend: Backend
+    keys: Keys
+    http_port: int = 0
+    slow_reader_s: float = SLOW_READER_S
+    keep_alive_s: float = 0.0
 
     async def Generate(self, message: generation.GenerateRequest | TooLarge, context: Context) -> None:  # noqa: N802
         """Write responses instead of yielding them, so that cancelling the call closes the generator at once."""
@@ -65,11 +57,11 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         try:
             headers = merge_headers(context.invocation_metadata() or ())
             request, meter = await self._parse_request(message, headers, context)
-            keep_alive_s = self._keep_alive_s if headers.get(KEEP_ALIVE_KEY) == "true" else 0.0
+            keep_alive_s = self.keep_alive_s if headers.get(KEEP_ALIVE_KEY) == "true" else 0.0
             async with (
-                writing(context, self._slow_reader_s) as write,  # a stalled reader must not hold a session for ever
+                writing(context, self.slow_reader_s) as write,  # a stalled reader must not hold a session for ever
                 keeping_alive(write, partial(write, _KEEP_ALIVE), keep_alive_s) as write_event,
-                aclosing(self._backend.stream(request, meter)) as events,
+                aclosing(self.backend.stream(request, meter)) as events,
             ):
                 texts: TokenTexts | None = None
                 has_started = False
@@ -79,7 +71,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
                         texts = self._token_texts(request, event)
                     await write_event(to_response(event, with_deltas=request.chat is not None, texts=texts))
         except TimeoutError:
-            await abort(context, DeadlineExceeded(f"the client read nothing for {self._slow_reader_s:g} s"))
+            await abort(context, DeadlineExceeded(f"the client read nothing for {self.slow_reader_s:g} s"))
         except Exception as error:  # noqa: BLE001  # becomes the call's status; abort logs internal errors
             await abort(context, client_error(error))
 
@@ -88,16 +80,16 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
     ) -> generation.ListModelsResponse:
         try:
             reject_unknown_fields(message)
-            caller = self._keys.authenticate(merge_headers(context.invocation_metadata() or ()))
-            models = [to_model(model) for model in listed_models(self._backend, caller.tenant, caller.quota)]
-            return generation.ListModelsResponse(models=models, http_port=self._http_port)
+            caller = self.keys.authenticate(merge_headers(context.invocation_metadata() or ()))
+            models = [to_model(model) for model in listed_models(self.backend, caller.tenant, caller.quota)]
+            return generation.ListModelsResponse(models=models, http_port=self.http_port)
         except Exception as error:
             await abort(context, error)
             raise  # abort always raises
 
     def _token_texts(self, request: Request, started: Started) -> TokenTexts | None:
         try:
-            codec, _ = self._backend.codec(started.model, started.model_digest)
+            codec, _ = self.backend.codec(started.model, started.model_digest)
         except NotFound:  # its last verifier has just left
             return None
         if codec is None:
@@ -108,7 +100,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
     async def _parse_request(
         self, message: generation.GenerateRequest, headers: dict[str, str], context: Context
     ) -> tuple[Request, Meter]:
-        caller = self._keys.authenticate(headers)
+        caller = self.keys.authenticate(headers)
         idempotency_key, retry_number = _idempotency(headers)
         admit = Meter.admit_resume if message.HasField("resume") or retry_number else Meter.admit
         meter = await admit(caller)
@@ -116,7 +108,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         timeout_s = context.time_remaining()
         if timeout_s is not None and timeout_s <= 0:
             raise DeadlineExceeded("the deadline passed before the request was read")
-        max_tokens = self._backend.longest_context()
+        max_tokens = self.backend.longest_context()
         trace = parse_trace_context(headers)
         try:
             parse = partial(
@@ -125,7 +117,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
             request = await offload(caller.tenant, parse, num_bytes=message.ByteSize())
         except InvalidRequest as error:
             request_id = "" if error.field == "request_id" else message.request_id[:MAX_ID_CHARS]
-            self._backend.record_rejection(Request(request_id=request_id, tenant=caller.tenant), error)
+            self.backend.record_rejection(Request(request_id=request_id, tenant=caller.tenant), error)
             raise
         request = replace(
             request,

@@ -5,6 +5,7 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from importlib import metadata
 from typing import Any
@@ -39,7 +40,7 @@ from paceline.router.http.responses.input_items import list_items
 from paceline.router.http.stream import FALLBACK_HEADER, ROUTE_HEADER
 from paceline.router.http.tokenizer import TokenizerEndpoints
 from paceline.router.http.unsupported import UNSUPPORTED, UnsupportedRoutes
-from paceline.router.http.warning_reporter import CountWarning
+from paceline.router.http.warning_reporter import CountWarning, WarningReporter
 from paceline.router.tenants.auth import AllowedHosts, Caller, Keys
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import HEADERS as RATE_LIMIT_HEADERS
@@ -105,7 +106,7 @@ def http_app(
         conversations.storage,
         max_tokens=max_tokens,
         unknown_fields=unknown_fields,
-        count_warning=count_warning,
+        warning_reporter=WarningReporter(backend, count_warning),
         keep_alive_s=keep_alive_s,
     ).generate
     api = _Api(
@@ -114,8 +115,9 @@ def http_app(
         body_reader,
         text_pool,
         unknown_fields=unknown_fields,
-        jaeger_url=jaeger_url,
+        jaeger_url=jaeger_url.rstrip("/"),
         conversations=conversations,
+        created=int(time.time()),
     )
     page = Page(names)
     app = application(
@@ -171,39 +173,29 @@ def _authenticate(keys: Keys, names: AllowedHosts | None, request: HttpRequest) 
     return keys.authenticate(merge_headers(request.headers.items()))
 
 
+@dataclass(frozen=True, eq=False)
 class _Api:
     """Handles the routes that do not generate text. ``GenerationRoutes`` handles the others."""
 
-    def __init__(
-        self,
-        backend: Backend,
-        authenticate: Callable[[HttpRequest], Caller],
-        body_reader: BodyReader,
-        text_pool: TextPool | None,
-        *,
-        unknown_fields: UnknownFields,
-        jaeger_url: str,
-        conversations: Conversations,
-    ) -> None:
-        self._backend = backend
-        self._authenticate = authenticate
-        self._body_reader = body_reader
-        self._text_pool = text_pool
-        self._unknown_fields = unknown_fields
-        self._jaeger_url = jaeger_url.rstrip("/")
-        self._conversations = conversations
-        self._created = int(time.time())
+    backend: Backend
+    authenticate: Callable[[HttpRequest], Caller]
+    body_reader: BodyReader
+    text_pool: TextPool | None
+    unknown_fields: UnknownFields
+    jaeger_url: str
+    conversations: Conversations
+    created: int  # Unix time, for the model cards
 
     async def stored_response(self, request: HttpRequest) -> ASGIApp:
-        caller = self._authenticate(request)
+        caller = self.authenticate(request)
         if request.query_params.get("stream") == "true":
             raise Unsupported("stream", problem="a stored response cannot be streamed again", hint="leave it out")
-        response = await self._conversations.get(caller, request.path_params["id"])
+        response = await self.conversations.get(caller, request.path_params["id"])
         return LargeJson(await offload(caller.tenant, partial(dump_pieces, response)), {})
 
     async def input_items(self, request: HttpRequest) -> ASGIApp:
-        caller, response_id = self._authenticate(request), request.path_params["id"]
-        items = await self._conversations.get_input(caller, response_id)
+        caller, response_id = self.authenticate(request), request.path_params["id"]
+        items = await self.conversations.get_input(caller, response_id)
         pieces = await offload(caller.tenant, lambda: dump_pieces(list_items(response_id, items, request.query_params)))
         return LargeJson(pieces, {})
 
@@ -213,7 +205,7 @@ class _Api:
 
     async def delete_response(self, request: HttpRequest) -> ASGIApp:
         response_id = request.path_params["id"]
-        await self._conversations.delete(self._authenticate(request), response_id)
+        await self.conversations.delete(self.authenticate(request), response_id)
         return Json({"id": response_id, "object": "response", "deleted": True})
 
     async def tokenize(self, request: HttpRequest) -> ASGIApp:
@@ -231,51 +223,51 @@ class _Api:
     ) -> ASGIApp:
         """Serve a route that counts as a request but is charged no tokens. Errors have the format of ``api``."""
         try:
-            caller = self._authenticate(request)
+            caller = self.authenticate(request)
         except PacelineError as error:
             return api.error_response(error, {})
         try:
             await Meter.admit(caller)
             baggage = parse_baggage(merge_headers(request.headers.items()))
-            tokenizer = TokenizerEndpoints(self._backend, self._text_pool, caller, baggage)
+            tokenizer = TokenizerEndpoints(self.backend, self.text_pool, caller, baggage)
             async with read(request, caller) as body:
                 pieces = await offload(caller.tenant, partial(dump_pieces, await route(tokenizer, body)))
             return LargeJson(pieces, caller.rate.headers())
         except PacelineError as error:
             if isinstance(error, InvalidRequest):
-                self._backend.record_rejection(Request(request_id=uuid.uuid4().hex, tenant=caller.tenant), error)
+                self.backend.record_rejection(Request(request_id=uuid.uuid4().hex, tenant=caller.tenant), error)
             return api.error_response(error, caller.rate.headers())
 
     def _read_object(
         self, request: HttpRequest, caller: Caller, *, has_media: bool = False
     ) -> AbstractAsyncContextManager[dict[str, Any]]:
-        max_token_ids = self._backend.longest_context()
-        return self._body_reader.read(request, caller.tenant, max_token_ids, dict, has_media=has_media)
+        max_token_ids = self.backend.longest_context()
+        return self.body_reader.read(request, caller.tenant, max_token_ids, dict, has_media=has_media)
 
     def _read_messages(self, request: HttpRequest, caller: Caller) -> AbstractAsyncContextManager[ParsedRequest]:
-        return self._body_reader.read(
+        return self.body_reader.read(
             request,
             caller.tenant,
-            self._backend.longest_context(),
-            lambda body: COUNT_TOKENS.parse(body, self._unknown_fields),
+            self.backend.longest_context(),
+            lambda body: COUNT_TOKENS.parse(body, self.unknown_fields),
             has_media=COUNT_TOKENS.has_media,
         )
 
     @asynccontextmanager
     async def _read_response(self, request: HttpRequest, caller: Caller) -> AsyncIterator[ParsedRequest]:
-        max_token_ids = self._backend.longest_context()
-        read_body = partial(self._body_reader.read, request, caller.tenant, max_token_ids, has_media=True)
-        _, parsed = await responses_endpoint(self._conversations).recall_and_parse(
-            read_body, caller, self._unknown_fields
+        max_token_ids = self.backend.longest_context()
+        read_body = partial(self.body_reader.read, request, caller.tenant, max_token_ids, has_media=True)
+        _, parsed = await responses_endpoint(self.conversations).recall_and_parse(
+            read_body, caller, self.unknown_fields
         )
         yield parsed
 
     async def refuse(self, routes: UnsupportedRoutes, request: HttpRequest) -> ASGIApp:
-        self._authenticate(request)
+        self.authenticate(request)
         return routes.api.error_response(routes.error, {})
 
     async def tokenizer_info(self, request: HttpRequest) -> ASGIApp:
-        tokenizer = TokenizerEndpoints(self._backend, self._text_pool, self._authenticate(request), {})
+        tokenizer = TokenizerEndpoints(self.backend, self.text_pool, self.authenticate(request), {})
         return Json(await tokenizer.info(request.query_params.get("model", "")))
 
     async def version(self, request: HttpRequest) -> ASGIApp:
@@ -283,10 +275,10 @@ class _Api:
 
     async def load(self, request: HttpRequest) -> ASGIApp:
         """Report the number of running and waiting requests on this replica. Only admins see other tenants'."""
-        caller = self._authenticate(request)
+        caller = self.authenticate(request)
         if not caller.admin:
-            return Json({"server_load": self._backend.num_requests(caller.tenant)})
-        stats = self._backend.stats()
+            return Json({"server_load": self.backend.num_requests(caller.tenant)})
+        stats = self.backend.stats()
         return Json({"server_load": stats.get("under_way", 0) + stats.get("waiting", 0)})
 
     async def openapi(self, request: HttpRequest) -> ASGIApp:
@@ -296,15 +288,15 @@ class _Api:
         return HTMLResponse(docs_html(), headers={"content-security-policy": DOCS_CSP})
 
     async def models(self, request: HttpRequest) -> ASGIApp:
-        caller = self._authenticate(request)
-        cards = list(map(self._model_card, listed_models(self._backend, caller.tenant, caller.quota)))
+        caller = self.authenticate(request)
+        cards = list(map(self._model_card, listed_models(self.backend, caller.tenant, caller.quota)))
         page = anthropic_page(cards) if _ANTHROPIC_HEADER in request.headers else {"data": cards}
         return Json({"object": "list"} | page)
 
     async def model(self, request: HttpRequest) -> ASGIApp:
         model_id = request.path_params["model"]
-        caller = self._authenticate(request)
-        for model in listed_models(self._backend, caller.tenant, caller.quota):
+        caller = self.authenticate(request)
+        for model in listed_models(self.backend, caller.tenant, caller.quota):
             if model.model_id == model_id:
                 card = self._model_card(model)
                 return Json(for_anthropic(card) if _ANTHROPIC_HEADER in request.headers else card)
@@ -316,34 +308,34 @@ class _Api:
 
     async def readyz(self, request: HttpRequest) -> ASGIApp:
         """Readiness probe: succeeds while at least one verifier is up and requests are admitted."""
-        if refusal := self._backend.refusal():
+        if refusal := self.backend.refusal():
             return Json({"status": refusal}, status_code=503)
-        if any(model.verifiers for model in self._backend.models()):
+        if any(model.verifiers for model in self.backend.models()):
             return Json({"status": "ok"})
         return Json({"status": "waiting for a target"}, status_code=503)
 
     async def status(self, request: HttpRequest) -> ASGIApp:
         """Report status for the CLI and the web page. Replicas share the port, and each reports only its own."""
-        caller = self._authenticate(request)
-        models = self._backend.models(caller.tenant, caller.quota)
+        caller = self.authenticate(request)
+        models = self.backend.models(caller.tenant, caller.quota)
         status: dict[str, object] = {"models": list(map(self._model_card, models))}
-        if self._jaeger_url:
-            status["jaeger_url"] = self._jaeger_url
+        if self.jaeger_url:
+            status["jaeger_url"] = self.jaeger_url
         if caller.admin:  # the counters cover all tenants and reveal worker addresses
-            status |= {"pid": os.getpid(), "stats": self._backend.stats()}
+            status |= {"pid": os.getpid(), "stats": self.backend.stats()}
         return Json(status)
 
     async def neighbours(self, ask: Callable[[], Awaitable[object]], request: HttpRequest) -> ASGIApp:
         """This is apart from ``status``, which the web page polls, because it waits for other servers."""
-        if not self._authenticate(request).admin:
+        if not self.authenticate(request).admin:
             raise Unauthenticated("this requires an API key with `admin: true`")
         return Json(await ask())
 
     async def metrics(self, pages: Pages, metrics_token: str, request: HttpRequest) -> ASGIApp:
         """Serve the Prometheus metrics of all replicas. They are restricted like the counters in ``status``."""
-        if not is_token(bearer(request), metrics_token) and not self._authenticate(request).admin:
+        if not is_token(bearer(request), metrics_token) and not self.authenticate(request).admin:
             raise Unauthenticated("metrics require an API key with `admin: true`")
         return Metrics(pages[request.url.path]())
 
     def _model_card(self, model: Model) -> dict[str, Any]:
-        return model_card(self._backend, model, self._created)
+        return model_card(self.backend, model, self.created)

@@ -3,7 +3,7 @@
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -25,7 +25,7 @@ from paceline.router.http.idempotency import Attempt, Replay, idempotency_key
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.storage.service import Storage
 from paceline.router.http.stream import GenerationResponse
-from paceline.router.http.warning_reporter import CountWarning, WarningReporter
+from paceline.router.http.warning_reporter import WarningReporter
 from paceline.router.tenants.auth import Caller
 from paceline.router.tenants.meter import Meter
 from paceline.router.validation import (
@@ -34,34 +34,23 @@ from paceline.router.validation import (
 )
 
 
+@dataclass(frozen=True, eq=False)
 class GenerationRoutes:
-    """The arguments are as in ``http_app``."""
+    """The settings are described in ``http_app``."""
 
-    def __init__(
-        self,
-        backend: Backend,
-        authenticate: Callable[[HttpRequest], Caller],
-        body_reader: BodyReader,
-        storage: Storage,
-        *,
-        max_tokens: int | None,
-        unknown_fields: UnknownFields,
-        count_warning: CountWarning | None,
-        keep_alive_s: float,
-    ) -> None:
-        self._backend = backend
-        self._authenticate = authenticate
-        self._body_reader = body_reader
-        self._storage = storage
-        self._max_tokens = max_tokens
-        self._unknown_fields = unknown_fields
-        self._warning_reporter = WarningReporter(backend, count_warning)
-        self._keep_alive_s = keep_alive_s
+    backend: Backend
+    authenticate: Callable[[HttpRequest], Caller]
+    body_reader: BodyReader
+    storage: Storage
+    max_tokens: int | None
+    unknown_fields: UnknownFields
+    warning_reporter: WarningReporter
+    keep_alive_s: float
 
     async def generate(self, endpoint: Endpoint, request: HttpRequest) -> ASGIApp:
         headers = merge_headers(request.headers.items())
         try:
-            caller = self._authenticate(request)  # first, so that unauthenticated bodies are never read
+            caller = self.authenticate(request)  # first, so that unauthenticated bodies are never read
         except PacelineError as error:
             return endpoint.error_response(error, {})
         header_id = safe_request_id(request.headers.get(REQUEST_ID_HEADER, "").strip())  # the first of several
@@ -72,16 +61,16 @@ class GenerationRoutes:
         try:
             key = idempotency_key(headers)
             meter = await (Meter.admit_resume if key else Meter.admit)(caller)  # the first attempt may use up the limit
-            max_token_ids = self._backend.longest_context()
+            max_token_ids = self.backend.longest_context()
             read_body = partial(
-                self._body_reader.read, request, caller.tenant, max_token_ids, has_media=endpoint.has_media
+                self.body_reader.read, request, caller.tenant, max_token_ids, has_media=endpoint.has_media
             )
-            attempt = Attempt(self._storage, caller, key) if key else None
+            attempt = Attempt(self.storage, caller, key) if key else None
             async with _claiming(read_body, attempt, endpoint, meter) as read:
-                requested, make_output = await endpoint.read(read, caller, self._unknown_fields)
+                requested, make_output = await endpoint.read(read, caller, self.unknown_fields)
                 chosen_id = header_id or requested.request_id
                 parsed = replace(self._limit_logprobs(requested), id_nonce=new_nonce() if chosen_id else "")
-                output = make_output(CompletionBuilder(parsed, self._backend.token_reader), parsed)
+                output = make_output(CompletionBuilder(parsed, self.backend.token_reader), parsed)
         except Replay as replay:
             replay.response.headers.update(caller.rate.headers())
             return replay.response
@@ -90,7 +79,7 @@ class GenerationRoutes:
         except Exception as error:  # noqa: BLE001 - like the application's handler, but with these headers
             if isinstance(error, InvalidRequest):
                 rejected = Request(request_id=request_id, tenant=caller.tenant, trace=trace, baggage=baggage)
-                self._backend.record_rejection(rejected, error)
+                self.backend.record_rejection(rejected, error)
             elif meter and isinstance(error, Unavailable):  # retries during an outage must not use up the rate limit
                 meter.refund_request()
             ids = dict.fromkeys(endpoint.request_id_headers, request_id)
@@ -106,7 +95,7 @@ class GenerationRoutes:
         if attempt is not None:
             attempt.response_id = base.response_id_prefix + base.request_id
         return GenerationResponse(
-            self._backend,
+            self.backend,
             expand_choices(base, parsed),
             output.builder,
             parsed,
@@ -114,8 +103,8 @@ class GenerationRoutes:
             endpoint.error_response,
             endpoint.request_id_headers,
             echoes_request=endpoint.echoes_request or parsed.echo or parsed.return_token_ids,
-            keep_alive_s=self._keep_alive_s,
-            on_start=partial(self._warning_reporter.report, endpoint.name, parsed),
+            keep_alive_s=self.keep_alive_s,
+            on_start=partial(self.warning_reporter.report, endpoint.name, parsed),
             store=output.store,
             attempt=attempt,
         )
@@ -128,7 +117,7 @@ class GenerationRoutes:
         sampling = parsed.sampling
         if parsed.stream or sampling.logprobs is None:
             return parsed
-        max_tokens = self._max_tokens or self._backend.longest_context()
+        max_tokens = self.max_tokens or self.backend.longest_context()
         if sampling.max_tokens is None:
             max_tokens = min(max_tokens, max_tokens_with_logprobs(parsed.num_choices, sampling.logprobs))
             return replace(parsed, sampling=replace(sampling, max_tokens=max_tokens))

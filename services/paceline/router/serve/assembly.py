@@ -30,18 +30,11 @@ def build_replica(config: RouterConfig, grpc_port: int, http_port: int, metrics_
     metrics = RouterMetrics(registry, config.vllm_metrics) if config.telemetry.metrics else None
 
     async def connect(config: RouterConfig, texts: TextPool) -> Router:
+        connect_router = partial(Router.connect, config, keys=keys, spans=spans, texts=texts)
         if metrics is None:
-            return await Router.connect(config, keys=keys, spans=spans, texts=texts)
-        return metrics.watch(
-            await Router.connect(
-                config,
-                keys=keys,
-                spans=spans,
-                texts=texts,
-                on_round=metrics.rounds_ended,
-                on_request=partial(_record_request, metrics),
-            )
-        )
+            return await connect_router()
+        router = await connect_router(on_round=metrics.rounds_ended, on_request=partial(_record_request, metrics))
+        return metrics.watch(router)
 
     gc.freeze()  # Ray's modules are permanent, and scanning them would stall every request
     gc.set_threshold(GC_THRESHOLD)

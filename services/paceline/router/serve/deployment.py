@@ -230,16 +230,13 @@ class RayRouter:
         return all(_daemon_parent(pid) is not None for pid in self._daemons)
 
     @property
-    def _has_nothing_to_drain(self) -> bool:
-        return not self._replica_pids and not self._can_start_processes
-
-    @property
     def _can_start_processes(self) -> bool:
         return all(map(os.path.exists, self._sockets))
 
     def stop(self) -> None:
         """Drain the replicas and shut Ray down. A dying Ray would hang, so it is left to the reaper."""
-        if not self.alive or self._has_nothing_to_drain:
+        has_nothing_to_drain = not self._replica_pids and not self._can_start_processes
+        if not self.alive or has_nothing_to_drain:
             return
         # Ray reports the controller's expected exit as an error, on both streams.
         with contextlib.redirect_stderr(io.StringIO()), contextlib.redirect_stdout(io.StringIO()):
