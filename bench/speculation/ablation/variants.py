@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from paceline.common.types.messages import Proposal
-from paceline.drafters.ahead.chain_drafting import ChainDrafting
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.speculation.controller import Mode
@@ -28,8 +27,7 @@ class EagerPrefillDrafter(ModelDrafter):
 
 
 class ChainDrafter(ModelDrafter):
-    def _new_ahead_drafting(self) -> ChainDrafting:
-        return self._new_chain_drafting()
+    _may_branch = False
 
 
 @dataclass(frozen=True)

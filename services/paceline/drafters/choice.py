@@ -32,7 +32,7 @@ from paceline.drafters.interface import (
     PrefillingDrafter,
     PrefillReport,
 )
-from paceline.drafters.lookups.records import LookupRecords, SessionRecords
+from paceline.drafters.lookups.records import SessionRecords, new_tables
 from paceline.speculation.guesses import better, max_tokens_of, model_request
 
 NAME = "auto"
@@ -56,7 +56,7 @@ class ChoiceDrafter:
         self._deferring = model if isinstance(model, DeferringDrafter) else None
         self._ahead = model if isinstance(model, AheadDrafter) and model.drafts_ahead else None
         self.drafts_ahead = self._ahead is not None
-        self._records = LookupRecords()
+        self._tables = new_tables()
         self._sessions: dict[str, SessionRecords] = {}
         self._lookup_paths = LookupPaths(self._search_paths)
         self.model_id = (model or lookups[0]).model_id
@@ -89,7 +89,7 @@ class ChoiceDrafter:
             for lookup in self._lookups:
                 lookup.open(session)
             self._lookup_paths.open(session)
-            self._sessions[session.session_id] = SessionRecords(self._records, session.tokens)
+            self._sessions[session.session_id] = SessionRecords(self._tables, session.tokens)
 
     def close(self, session_id: str) -> None:
         if self._model is not None:

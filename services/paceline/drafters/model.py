@@ -26,9 +26,9 @@ from functools import partial
 
 from paceline.common.runtime.rate_limited_log import RateLimitedLogger
 from paceline.common.types.messages import Proposal
-from paceline.drafters.ahead.chain_drafting import ChainDrafting, ChainHost
+from paceline.drafters.ahead.chain_drafting import ChainDrafting
 from paceline.drafters.ahead.drafting import AheadDrafting
-from paceline.drafters.ahead.followed_session import TreeHost
+from paceline.drafters.ahead.followed_session import AheadHost
 from paceline.drafters.interface import NO_PREFILL, AheadRequest, AheadResult, DraftRequest, DraftSession, PrefillReport
 from paceline.drafters.kv_cache import DraftKvCache
 from paceline.drafters.logits_processing import DraftProcessors
@@ -65,6 +65,7 @@ class ModelDrafter:
     name = "model"
     needs_features = False
     drafts_ahead = True
+    _may_branch = True  # otherwise it drafts ahead with chains
 
     def __init__(
         self,
@@ -208,31 +209,20 @@ class ModelDrafter:
             raise
 
     def _new_ahead_drafting(self) -> AheadDrafting | ChainDrafting:
-        if not isinstance(self._engine, ForkingEngine):
-            return self._new_chain_drafting()
-        host = TreeHost(
+        host = AheadHost(
             drafter=self.name,
             engine=self._engine,
             step_tokens=self._step_tokens,
+            states=self._states,
+            is_prefilling=self.is_prefilling,
+            fail=self._fail,
+            start_chain=self._start_chain,
+            prepare=self._prepare_tree,
             window=self._window,
             processors=self._processors,
-            states=self._states,
-            prepare=self._prepare_tree,
-            is_prefilling=self.is_prefilling,
-            fail=self._fail,
         )
-        return AheadDrafting(host, self._chain_stepper, self._stepper, self._step_budget)
-
-    def _new_chain_drafting(self) -> ChainDrafting:
-        host = ChainHost(
-            drafter=self.name,
-            engine=self._engine,
-            step_tokens=self._step_tokens,
-            states=self._states,
-            start=self._start_chain,
-            is_prefilling=self.is_prefilling,
-            fail=self._fail,
-        )
+        if self._may_branch and isinstance(self._engine, ForkingEngine):
+            return AheadDrafting(host, self._chain_stepper, self._stepper, self._step_budget)
         return ChainDrafting(host, self._stepper, self._step_budget)
 
     def _start_chain(self, request: DraftRequest) -> ModelDraft | None:

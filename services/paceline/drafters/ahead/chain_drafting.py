@@ -6,7 +6,7 @@ the text when the text contradicts it or reaches its end.
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 
@@ -14,11 +14,12 @@ from paceline.common.types.draft_tree import Paths
 from paceline.common.types.messages import EMPTY_PROPOSAL
 from paceline.common.types.params import MAX_DRAFT_TOKENS
 from paceline.drafters.ahead.delivery import is_due, take_due
+from paceline.drafters.ahead.followed_session import AheadHost
 from paceline.drafters.ahead.lookup_paths import path_length
 from paceline.drafters.ahead.pass_sizer import PassSizer
 from paceline.drafters.interface import AheadRequest, AheadResult, DraftedRow, DraftedTrees, DraftRequest
-from paceline.drafters.model_drafts import ModelDraft, ModelSession, engine_step, fast_step
-from paceline.engine.interface import DraftStepper, PagedEngine
+from paceline.drafters.model_drafts import ModelDraft, engine_step, fast_step
+from paceline.engine.interface import DraftStepper
 from paceline.speculation.guesses import max_tokens_of
 from paceline.speculation.step_budget import StepBudget
 from paceline.speculation.tree_timing import TreeTimer
@@ -27,21 +28,8 @@ Clock = Callable[[], float]
 MIN_SURVIVAL = 0.03  # a chain rests while the text is less likely than this to reach its end
 
 
-@dataclass(frozen=True, slots=True)
-class ChainHost:
-    """What chains share with the drafts that a model makes on request."""
-
-    drafter: str
-    engine: PagedEngine
-    step_tokens: int
-    states: dict[str, ModelSession]
-    start: Callable[[DraftRequest], ModelDraft | None]  # None if the model cannot draft yet
-    is_prefilling: Callable[[str], bool]
-    fail: Callable[[ModelSession, Exception], None]
-
-
 class _Chain:
-    def __init__(self, host: ChainHost, request: AheadRequest) -> None:
+    def __init__(self, host: AheadHost, request: AheadRequest) -> None:
         self.state = host.states[request.limits.session_id]
         self.timer = TreeTimer(request.schedule)
         self.draft: ModelDraft | None = None
@@ -109,7 +97,7 @@ class _Chain:
         max_tokens = min(MAX_DRAFT_TOKENS, num_remaining - 1)  # the last token needs no draft
         if max_tokens <= 0 or self._host.is_prefilling(session.session_id):
             return
-        self.draft = self._host.start(DraftRequest(session.session_id, self._text_len, max_tokens))
+        self.draft = self._host.start_chain(DraftRequest(session.session_id, self._text_len, max_tokens))
         self._base_len = self._text_len
         # A failed attempt reads the whole text, which is too slow to repeat in every step. Wait for a renewal.
         self._may_start = self.draft is not None or self._host.is_prefilling(session.session_id)
@@ -119,7 +107,7 @@ class _Chain:
 class ChainDrafting:
     """Has the interface of ``AheadDrafting``."""
 
-    def __init__(self, host: ChainHost, stepper: DraftStepper | None, step_times: StepBudget) -> None:
+    def __init__(self, host: AheadHost, stepper: DraftStepper | None, step_times: StepBudget) -> None:
         self.pending = False
         self._host = host
         self._stepper = stepper

@@ -14,14 +14,14 @@ import numpy as np
 
 from paceline.common.types.messages import Proposer
 from paceline.drafters.ahead.delivery import is_due, take_due
-from paceline.drafters.ahead.followed_session import NO_TREE, FollowedSession, TreeHost
+from paceline.drafters.ahead.followed_session import NO_TREE, AheadHost, FollowedSession
 from paceline.drafters.ahead.forest import CPU_CUTOFFS, DEVICE_CUTOFFS, Forest
 from paceline.drafters.ahead.pass_sizer import PassSizer
 from paceline.drafters.ahead.single_steps import engine_step, fast_step
 from paceline.drafters.interface import AheadRequest, AheadResult, DraftedRow, DraftedTrees
 from paceline.drafters.model_drafts import MAX_CATCH_UP_TOKENS
 from paceline.engine.chains import ChainBatch, Chains, ChainStepper, Ints
-from paceline.engine.interface import RUNNERS_UP, DraftStepper
+from paceline.engine.interface import RUNNERS_UP, DraftStepper, ForkingEngine
 from paceline.speculation.step_budget import StepBudget
 from paceline.speculation.tree_timing import TreeTimer
 
@@ -47,7 +47,7 @@ class AheadDrafting:
     """Runs in the drafter's thread. ``step_times`` are those of drafts on request."""
 
     def __init__(
-        self, host: TreeHost, chain_stepper: ChainStepper | None, stepper: DraftStepper | None, step_times: StepBudget
+        self, host: AheadHost, chain_stepper: ChainStepper | None, stepper: DraftStepper | None, step_times: StepBudget
     ) -> None:
         self.pending = False
         self._host = host
@@ -55,6 +55,7 @@ class AheadDrafting:
         self._stepper = stepper
         self._step_times = step_times
         cutoffs = CPU_CUTOFFS if chain_stepper is None else DEVICE_CUTOFFS
+        assert isinstance(host.engine, ForkingEngine), host.engine
         self._forest = Forest(host.engine, min(MAX_CATCH_UP_TOKENS, host.step_tokens), cutoffs)
         self._sizer = PassSizer()
         self._sessions: dict[str, FollowedSession] = {}

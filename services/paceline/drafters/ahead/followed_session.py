@@ -4,11 +4,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from paceline.drafters.ahead.forest import Forest
-from paceline.drafters.interface import AheadRequest
+from paceline.drafters.interface import AheadRequest, DraftRequest
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model_drafts import ModelDraft, ModelSession
 from paceline.drafters.window import Window
-from paceline.engine.interface import ForkingEngine
+from paceline.engine.interface import PagedEngine
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.speculation.guesses import max_tokens_of
 from paceline.speculation.tree_timing import TreeTimer
@@ -20,22 +20,24 @@ MAX_CALIBRATION_TOKENS = 64
 
 
 @dataclass(frozen=True, slots=True)
-class TreeHost:
-    """What trees share with the drafts that a model makes on request."""
+class AheadHost:
+    """What trees and chains share with the drafts that a model makes on request."""
 
     drafter: str
-    engine: ForkingEngine
+    engine: PagedEngine
     step_tokens: int
-    window: Window
-    processors: DraftProcessors
     states: Mapping[str, ModelSession]
-    prepare: Callable[[ModelSession, int], ModelDraft | None]  # for a length of the text; None if it cannot draft yet
     is_prefilling: Callable[[str], bool]
     fail: Callable[[ModelSession, Exception], None]
+    start_chain: Callable[[DraftRequest], ModelDraft | None]  # None if the model cannot draft yet
+    # Only for trees:
+    prepare: Callable[[ModelSession, int], ModelDraft | None]  # for a length of the text; None if it cannot draft yet
+    window: Window
+    processors: DraftProcessors
 
 
 class FollowedSession:
-    def __init__(self, host: TreeHost, forest: Forest, request: AheadRequest) -> None:
+    def __init__(self, host: AheadHost, forest: Forest, request: AheadRequest) -> None:
         self.state = host.states[request.limits.session_id]
         self.tokens = self.state.session.tokens
         self.text_len = len(self.tokens)  # that the tree continues

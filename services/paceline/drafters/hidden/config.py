@@ -92,7 +92,7 @@ class HiddenConfig(BaseDrafterConfig):
             **parse_base_fields(data, "aux_hidden_state_layer_ids"),
             drafter=drafter,
             num_hidden_layers=get_field(layer, "num_hidden_layers", int),
-            rope_theta=rope_theta(layer),
+            rope_theta=parse_rope(layer)[0],
             block_size=get_field(data, "block_size", int),
             mask_token_id=get_field(data, "mask_token_id", int),
             markov_rank=get_field(data, "markov_rank", int, 256) if is_dspark else 0,
@@ -100,11 +100,6 @@ class HiddenConfig(BaseDrafterConfig):
             confidence_head_with_markov=is_dspark and get_field(data, "confidence_head_with_markov", bool, True),
             sample_from_anchor=get_field(data, "sample_from_anchor", bool, is_dspark),
         )
-
-
-def rope_theta(layer: Mapping[str, Any]) -> float:
-    """Return the RoPE base of a transformers config. Raises Unsupported for scaled RoPE."""
-    return parse_rope(layer)[0]
 
 
 def default_layer_ids(num_target_layers: int, count: int = 5) -> tuple[int, ...]:

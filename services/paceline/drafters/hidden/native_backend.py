@@ -5,12 +5,12 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from paceline.drafters.hidden.backend import BlockDraftSteps, BlockRequest, ContextFeatures, DraftSteps
+from paceline.drafters.hidden.backend import BlockRequest, ContextFeatures
 from paceline.drafters.hidden.fused_pass import MAX_BLOCKS, FusedPass
 from paceline.drafters.hidden.layers import DrafterLayer, frequencies
 from paceline.drafters.hidden.network import HiddenDrafter
+from paceline.drafters.hidden.torch_backend import BlockBackend
 from paceline.engine.backends.interface import BlockLayerWeights, BlockWeights, DrafterKernels, KernelBackend, Span
-from paceline.engine.kv_cache.pages import BlockTable
 
 
 def kernels_for(network: HiddenDrafter, backend: KernelBackend) -> DrafterKernels | None:
@@ -20,37 +20,24 @@ def kernels_for(network: HiddenDrafter, backend: KernelBackend) -> DrafterKernel
     return backend.drafter_kernels(widths, config.head_dim)
 
 
-class NativeBackend:
-    """Implements ``BlockBackend``.
+class NativeBackend(BlockBackend):
+    """The kernels hold the contexts.
 
     Args:
         tokens: the context capacity for all sessions together.
         int8: quantise the weights, which halves the memory traffic of a pass.
     """
 
-    min_context_len = 0
-
     def __init__(self, network: HiddenDrafter, kernels: DrafterKernels, tokens: int, *, int8: bool = False) -> None:
-        self.dtype = network.dtype
-        self._network = network
-        self._table = BlockTable(tokens)
+        super().__init__(network, tokens)
         self._weights = _block_weights(network)
         self._model = kernels.block_model(self._weights, self._table, max_blocks=MAX_BLOCKS, int8=int8)
         self.fused = FusedPass(self._model, self._weights)
-
-    def reserve(self, session_id: str, positions: int) -> bool:
-        return self._table.reserve(session_id, positions) is not None
-
-    def free(self, session_id: str) -> None:
-        self._table.free(session_id)
 
     def append(self, chunks: Sequence[ContextFeatures]) -> None:
         spans = [Span(chunk.session_id, chunk.start, len(chunk.features)) for chunk in chunks]
         features = torch.cat([chunk.features for chunk in chunks]) if len(chunks) > 1 else chunks[0].features
         self._model.append(spans, features.to(self.dtype).contiguous())
-
-    def begin(self, requests: Sequence[BlockRequest]) -> DraftSteps:
-        return BlockDraftSteps(self, requests)
 
     def block(self, requests: Sequence[BlockRequest]) -> Tensor:
         spans = [Span(request.session_id, request.position, self._weights.block_size) for request in requests]
@@ -63,10 +50,6 @@ class NativeBackend:
     def biased(self, logits: Tensor, previous: Tensor) -> Tensor:
         markov, head = self._weights.markov, self._model.markov_head
         return logits if markov is None or head is None else head.forward_add(markov[0][previous], logits)
-
-    def confidence(self, rows: Tensor, previous: Tensor) -> Tensor | None:
-        logits = self._network.confidence(rows, previous)
-        return None if logits is None else logits.float().sigmoid()
 
 
 def _block_weights(network: HiddenDrafter) -> BlockWeights:

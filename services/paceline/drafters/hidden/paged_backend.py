@@ -8,15 +8,15 @@ from torch import Tensor
 from paceline.drafters.hidden.backend import BlockRequest, ContextFeatures
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.paged_cache import PagedContextCache
-from paceline.drafters.hidden.torch_backend import BaseTorchBackend
+from paceline.drafters.hidden.torch_backend import BlockBackend
 from paceline.engine.graphs import Capture, GraphedFunction, buckets
 from paceline.engine.transfer import index_tensor, upload
 
 _MAX_APPEND_ROWS = 4096  # bounds the temporary memory when many prompts arrive together
 
 
-class PagedBackend(BaseTorchBackend):
-    """Implements ``BlockBackend``. It runs eagerly until ``capture`` is called."""
+class PagedBackend(BlockBackend):
+    """It runs eagerly until ``capture`` is called."""
 
     def __init__(self, network: HiddenDrafter, tokens: int) -> None:
         super().__init__(network, tokens)

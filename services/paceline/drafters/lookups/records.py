@@ -7,7 +7,7 @@ point at which the previous draft failed or ended.
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from paceline.drafters.lookups.ranking import GRADE_PRIORS
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
@@ -17,21 +17,16 @@ SESSION_LEARNING_RATE = 0.25  # so that a few failures in a row silence an origi
 _FIRST_TOKEN = len(GRADE_PRIORS)  # added to its grade
 
 
-class LookupRecords:
-    def __init__(self) -> None:
-        self._tables: dict[str, AcceptanceTable] = defaultdict(
-            lambda: AcceptanceTable(2 * GRADE_PRIORS, PRIOR_WEIGHT, SESSION_LEARNING_RATE)
-        )
-
-    def new_view(self, origin: str) -> SessionAcceptance:
-        return self._tables[origin].new_session()
+def new_tables() -> Mapping[str, AcceptanceTable]:
+    """Return the records that all sessions share, by origin."""
+    return defaultdict(lambda: AcceptanceTable(2 * GRADE_PRIORS, PRIOR_WEIGHT, SESSION_LEARNING_RATE))
 
 
 class SessionRecords:
     """One session's acceptance estimates for each origin of lookup drafts. ``text`` grows with the session."""
 
-    def __init__(self, records: LookupRecords, text: Sequence[int]) -> None:
-        self._records = records
+    def __init__(self, tables: Mapping[str, AcceptanceTable], text: Sequence[int]) -> None:
+        self._tables = tables
         self._text = text
         self._views: dict[str, SessionAcceptance] = {}
         self._unscored: list[SessionAcceptance] = []
@@ -48,7 +43,7 @@ class SessionRecords:
         if not tokens:
             return ()
         if (view := self._views.get(origin)) is None:
-            view = self._views[origin] = self._records.new_view(origin)
+            view = self._views[origin] = self._tables[origin].new_session()
         view.begin_round(self._text, self._base_len)
         self._unscored.append(view)
         return view.add_all(tokens, [grades[0] + _FIRST_TOKEN, *grades[1 : len(tokens)]])

@@ -7,7 +7,6 @@ token is chosen on the host, so this drafter does not loop on a device, and draf
 from collections.abc import Collection
 
 from paceline.common.types.params import SamplingParams
-from paceline.drafters.ahead.chain_drafting import ChainDrafting
 from paceline.drafters.interface import DraftSession
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model import ModelDrafter
@@ -29,6 +28,8 @@ _UNSAMPLED = SamplingParams(temperature=0.0)  # the engine's own sample is ignor
 
 class TranslatingDrafter(ModelDrafter):
     """Drafts for the target of ``translator``. ``grammars`` must be for the target's tokenizer."""
+
+    _may_branch = False
 
     def __init__(
         self,
@@ -55,9 +56,6 @@ class TranslatingDrafter(ModelDrafter):
     def close(self, session_id: str) -> None:
         super().close(session_id)
         self._contexts.pop(session_id, None)
-
-    def _new_ahead_drafting(self) -> ChainDrafting:
-        return self._new_chain_drafting()
 
     def _prepare(
         self, state: ModelSession, base_len: int, max_tokens: int, *, protected: Collection[str]

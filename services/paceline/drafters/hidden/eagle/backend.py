@@ -52,22 +52,15 @@ class BaseEagleBackend(ABC):
     The network must be in eval mode. ``tokens`` limits the total length of all contexts.
     """
 
+    min_context_len = 1  # the first draft token is predicted from a context feature
     _max_waiting_rows = 0  # before a context's last row; the first draft step must compute those that are uncached
 
     def __init__(self, network: DrafterNetwork, tokens: int) -> None:
         self._config = network.config
-        self._dtype = network.dtype
+        self.dtype = network.dtype
         self._device = network.target_ids.device
         self._table = BlockTable(tokens)
         self._contexts: dict[str, _Context] = {}
-
-    @property
-    def dtype(self) -> torch.dtype:
-        return self._dtype
-
-    @property
-    def min_context_len(self) -> int:
-        return 1  # the first draft token is predicted from a context feature
 
     def reserve(self, session_id: str, positions: int) -> bool:
         return self._table.reserve(session_id, positions) is not None
