@@ -25,7 +25,7 @@ from paceline.common.types.facts import DraftPart, DraftRun
 from paceline.common.types.messages import EMPTY_PROPOSAL, DraftResult, DraftTask
 from paceline.common.types.wire import from_chunk, to_want
 from paceline.common.types.workers import CacheTier, unversioned
-from paceline.draft.intake import WINDOW_BYTES, FeatureIntake, FeatureReply
+from paceline.draft.intake import WINDOW_BYTES, FeatureIntake
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, RoutedResult
 from paceline.draft.sessions import PendingTask
 from paceline.draft.worker import DraftWorker
@@ -142,7 +142,7 @@ class FeatureStream:
                 await self._ready.wait()
             else:
                 self._credit_bytes += reply.credit
-                yield _credit_message(reply)
+                yield pb.FeatureCredit(bytes=reply.credit, wants=[to_want(want) for want in reply.wants])
 
 
 class FeatureStreams:
@@ -168,10 +168,6 @@ class FeatureStreams:
     def close(self) -> None:
         for stream in self._open.values():
             stream.close()
-
-
-def _credit_message(reply: FeatureReply) -> pb.FeatureCredit:
-    return pb.FeatureCredit(bytes=reply.credit, wants=[to_want(want) for want in reply.wants])
 
 
 MAX_FAILURES = 3  # consecutive failed runs; failures of single sessions do not count

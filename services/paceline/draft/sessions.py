@@ -30,10 +30,6 @@ class PendingTask:
     max_lookup_tokens: int = 0  # capped likewise
 
     @property
-    def max_proposal_tokens(self) -> int:
-        return max(self.max_tokens, self.max_lookup_tokens)
-
-    @property
     def deadline_s(self) -> float:
         """The time after which the result is useless, on the same clock as ``arrived_s``."""
         return self.arrived_s + self.task.deadline_us / US_PER_S if self.task.deadline_us else math.inf
@@ -119,9 +115,6 @@ class LeasedSession:
             return None
         # The same round id with a different prefix counts as an old round.
         return None if fence == self.fence else Resync(ResyncReason.OLD_ROUND, self.num_tokens)
-
-    def is_retry(self, fence: Fence) -> bool:
-        return fence == self.fence
 
     def append(self, task: DraftTask) -> bool:
         """Append the task's committed tokens. Returns False and changes nothing if they do not match its fence."""

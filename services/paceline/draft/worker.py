@@ -188,7 +188,7 @@ class DraftWorker:
         if resync is not None or leased is None:
             return DraftResult(fence, resync or Resync(ResyncReason.UNKNOWN_SESSION))
         leased.session.last_active_s = now
-        if leased.is_retry(fence):
+        if fence == leased.fence:  # a retry
             if leased.pending is not None:
                 leased.pending.router_id = router_id
             return leased.result
@@ -313,7 +313,7 @@ class DraftWorker:
                 finished.append((lane.queue.pop(session_id), empty_proposal(lane.drafter)))
         results = []
         for pending, proposal in finished:
-            assert len(proposal.tokens) <= pending.max_proposal_tokens, (proposal, pending)
+            assert len(proposal.tokens) <= max(pending.max_tokens, pending.max_lookup_tokens), (proposal, pending)
             routed = self._finish(pending, proposal, outcome, now)
             if routed is not None:
                 results.append(routed)

@@ -2,32 +2,25 @@
 
 import asyncio
 from functools import partial
-from typing import Protocol
 
 from paceline.common.runtime.threads.shares import RETRY_AFTER_S, FairExecutor
 from paceline.common.types.errors import Described, InvalidRequest, Overloaded, Unsupported
 from paceline.common.types.messages import SessionOpen
-from paceline.common.types.params import Grammar
 from paceline.common.types.requests import MAX_CHOICES
+from paceline.engine.grammar import Grammars
 from paceline.engine.sampling.logits_processors import GrammarState
 
 COMPILE_TIMEOUT_S = 5.0  # half of the router's timeout for Open
 MAX_WAITING = 2 * MAX_CHOICES  # each choice of a request compiles its own matcher
 
 
-class Compiler(Protocol):
-    """A blocking, thread-safe grammar compiler, such as ``engine.grammar.Grammars``."""
-
-    def state(self, grammar: Grammar, committed: tuple[int, ...]) -> GrammarState: ...
-
-
 class AsyncGrammarCompiler:
-    """Runs a ``Compiler`` for one tenant after another. Without a compiler, all grammars are refused.
+    """Runs a compiler for one tenant after another. Without a compiler, all grammars are refused.
 
     A compilation that exceeds ``timeout_s`` is refused, but cannot be interrupted.
     """
 
-    def __init__(self, compiler: Compiler | None, *, timeout_s: float = COMPILE_TIMEOUT_S) -> None:
+    def __init__(self, compiler: Grammars | None, *, timeout_s: float = COMPILE_TIMEOUT_S) -> None:
         self._compiler = compiler
         self._timeout_s = timeout_s
         self._threads = FairExecutor("grammar", max_jobs=MAX_WAITING)

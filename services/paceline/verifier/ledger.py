@@ -1,23 +1,8 @@
 """Fencing: the tokens that a lease has committed, and which rounds may continue them."""
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from paceline.common.types.messages import Fence, PrefixDigest, Resync, ResyncReason, SessionOpen, Verdict
-
-
-@dataclass(frozen=True, slots=True)
-class Fresh:
-    """The round continues exactly the tokens that the verifier holds, so it may run."""
-
-
-@dataclass(frozen=True, slots=True)
-class Repeat:
-    """The round has already run, so its verdict is sent again."""
-
-    verdict: Verdict
-
-
-FRESH = Fresh()
 
 
 class SessionLedger:
@@ -54,15 +39,18 @@ class SessionLedger:
     def last_round_id(self) -> int | None:
         return self._last[0].round_id if self._last else None
 
-    def admit(self, fence: Fence, incarnation: str) -> Fresh | Repeat | Resync:
-        """Check a fence against this ledger and the verifier's ``incarnation``. A Resync asks the router to reopen."""
+    def admit(self, fence: Fence, incarnation: str) -> Verdict | Resync | None:
+        """Check a fence against this ledger and the verifier's ``incarnation``.
+
+        Return None if the round may run, its verdict if it has already run, or a Resync to make the router reopen.
+        """
         assert fence.session_id == self.session_id, (fence, self.session_id)
         if fence.lease_epoch > self.lease_epoch and fence.incarnation == incarnation:
             return Resync(ResyncReason.UNKNOWN_SESSION)  # that lease was never opened here, or was lost
         if self._last is not None and self.is_same_round(self._last[0], fence):
-            return Repeat(self._last[1])
+            return self._last[1]
         reason = self._mismatch(fence, incarnation)
-        return FRESH if reason is None else Resync(reason, len(self.tokens))
+        return None if reason is None else Resync(reason, len(self.tokens))
 
     def with_digest(self, own: Fence) -> Fence:
         """Complete the fence of a round that was begun on credit."""

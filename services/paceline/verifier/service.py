@@ -21,6 +21,7 @@ from paceline.common.types.facts import StepRun
 from paceline.common.types.images import Pixels
 from paceline.common.types.messages import Resync, ResyncReason, SessionOpen
 from paceline.common.types.workers import CacheUsage
+from paceline.engine.grammar import Grammars
 from paceline.engine.interface import Engine
 from paceline.engine.vision.images import NativeImages
 from paceline.v1 import common_pb2 as common
@@ -32,7 +33,7 @@ from paceline.verifier.delegating.process.client import RemoteEngine
 from paceline.verifier.delegating.result_loop import ResultLoop
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.executor import STEP_TIMEOUT_S, Executor
-from paceline.verifier.grammars import AsyncGrammarCompiler, Compiler
+from paceline.verifier.grammars import AsyncGrammarCompiler
 from paceline.verifier.image_store import ImageStore
 from paceline.verifier.native.executor import NativeExecutor
 from paceline.verifier.native.step_loop import StepLoop
@@ -89,7 +90,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         files: Mapping[str, bytes],
         *,
         thread: ComputeThread | None = None,
-        compiler: Compiler | None = None,
+        compiler: Grammars | None = None,
         connect: Connect = OPEN.channel,
         tiers: TieredCache | None = None,
         capacity: CapacityMeter | None = None,

@@ -199,12 +199,6 @@ class VerifierSession:
     def touch(self, now: float) -> None:
         self.last_active_s = now
 
-    def record_cache_load(self, duration_s: float) -> None:
-        self.cache_load_s = duration_s
-
-    def record_image_wait(self, duration_s: float) -> None:
-        self.image_wait_s = duration_s
-
     def report_cache_load(self, timing: Timing) -> Timing:
         """Complete the times of the lease's first round."""
         cache_load_us = to_us(self.cache_load_s or 0.0)
@@ -227,9 +221,6 @@ class VerifierSession:
         self.running = True
         if num_cached_tokens is not None:
             self.num_cached_tokens = num_cached_tokens
-
-    def mark_reserved(self, num_tokens: int) -> None:
-        self.num_reserved_tokens = num_tokens
 
     def preempt(self) -> None:
         self.running = False

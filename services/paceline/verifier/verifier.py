@@ -40,7 +40,7 @@ from paceline.speculation.learned_cost import LearnedCostCurve
 from paceline.speculation.tree_timing import DraftRoundTrip
 from paceline.text.output_processor import Detokenizer
 from paceline.verifier.feeds import FeatureFeeds
-from paceline.verifier.ledger import Repeat, unknown_session_resync
+from paceline.verifier.ledger import unknown_session_resync
 from paceline.verifier.session_table import SessionTable
 from paceline.verifier.sessions import (
     PendingRound,
@@ -110,6 +110,8 @@ class Verifier(ABC):
         self._table = SessionTable(info, limits, detokenizer)
         self._curve = LearnedCostCurve(cost_curve)
         self._draft_round_trip = DraftRoundTrip()
+        self._loading_kv: set[str] = set()  # session ids
+        self._num_steps = 0
         self._step_ended_s = 0.0
 
     @property
@@ -131,12 +133,12 @@ class Verifier(ABC):
     def num_waiting_rounds(self) -> int:
         """The number of rounds that wait for a step."""
 
-    @abstractmethod
     def begin_kv_load(self, session_id: str) -> None:
         """Keep a new session out of steps until ``end_kv_load``, while its prefix is loaded from a cache tier."""
+        self._loading_kv.add(session_id)
 
-    @abstractmethod
-    def end_kv_load(self, session_id: str) -> None: ...
+    def end_kv_load(self, session_id: str) -> None:
+        self._loading_kv.discard(session_id)
 
     def session(self, session_id: str) -> VerifierSession | None:
         return self._table.get(session_id)
@@ -253,8 +255,8 @@ class Verifier(ABC):
         admission = session.ledger.admit(fence, self.incarnation)
         if isinstance(admission, Resync):
             return VerifyResult(fence, admission)
-        if isinstance(admission, Repeat):
-            return VerifyResult(fence, admission.verdict, continues=session.round is not None)
+        if admission is not None:
+            return VerifyResult(fence, admission, continues=session.round is not None)
         if session.output.finish is not None:
             verdict = Verdict((), (), 0, 0, finish=session.output.finish, verifier_model_id=self.info.model_id)
             return VerifyResult(fence, verdict)

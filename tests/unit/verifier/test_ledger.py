@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from paceline.common.types.messages import Fence, PrefixDigest, Resync, ResyncReason, SessionOpen, TokenSource, Verdict
 from paceline.common.types.params import SamplingParams
-from paceline.verifier.ledger import FRESH, Repeat, SessionLedger, unknown_session_resync
+from paceline.verifier.ledger import SessionLedger, unknown_session_resync
 
 OPENING = SessionOpen("s", 7, "r", (1, 2, 3, 4), 3, SamplingParams())
 VERDICT = Verdict((5, 6), (TokenSource.ACCEPTED, TokenSource.BONUS), 1, 1)
@@ -27,7 +27,7 @@ def after_round(ledger: SessionLedger) -> SessionLedger:
 
 
 def test_a_round_that_continues_the_prefix_is_fresh(ledger: SessionLedger) -> None:
-    assert ledger.admit(fence(), "me") is FRESH
+    assert ledger.admit(fence(), "me") is None
     assert (ledger.num_output_tokens, ledger.last_round_id) == (1, None)
 
 
@@ -35,11 +35,11 @@ def test_a_commit_extends_tokens_and_digest(after_round: SessionLedger) -> None:
     assert after_round.tokens == [1, 2, 3, 4, 5, 6]
     assert after_round.digest == PrefixDigest([1, 2, 3, 4, 5, 6]).value
     assert (after_round.num_output_tokens, after_round.last_round_id) == (3, 4)
-    assert after_round.admit(fence((1, 2, 3, 4, 5, 6), round_id=5), "me") is FRESH
+    assert after_round.admit(fence((1, 2, 3, 4, 5, 6), round_id=5), "me") is None
 
 
 def test_a_repeated_round_gets_the_same_verdict(after_round: SessionLedger) -> None:
-    assert after_round.admit(fence(round_id=4), "me") == Repeat(VERDICT)
+    assert after_round.admit(fence(round_id=4), "me") == VERDICT
 
 
 @pytest.mark.parametrize(

@@ -15,13 +15,7 @@ class PageSplit:
     def page_bytes(self) -> int:
         return sum(self.layer_bytes)
 
-    def kv_page(self, page: memoryview) -> memoryview:
-        return self._select(page, windowed=False)
-
-    def window_page(self, page: memoryview) -> memoryview:
-        return self._select(page, windowed=True)
-
-    def _select(self, page: memoryview, *, windowed: bool) -> memoryview:
+    def select(self, page: memoryview, *, windowed: bool) -> memoryview:
         parts = []
         offset = 0
         for layer, num_bytes in enumerate(self.layer_bytes):

@@ -50,9 +50,8 @@ class DelegatingVerifier(Verifier):
         cost_curve: Sequence[tuple[int, float]] = (),
     ) -> None:
         super().__init__(info, limits=limits, incarnation=incarnation, detokenizer=detokenizer, cost_curve=cost_curve)
-        self._pending: set[VerifierSession] = set()  # sessions with a round
-        self._loading_kv: set[str] = set()  # ids of sessions whose rounds are kept out of ``_pending``
-        self._num_without_room = 0  # of those
+        self._pending: set[VerifierSession] = set()  # sessions with a round, unless their prefix is being loaded
+        self._num_without_room = 0  # sessions whose load waits for KV space
         self._requests: dict[VerifierSession, _Request] = {}
         self._by_id: dict[int, _Request] = {}
         self._next_request_id = count()
@@ -62,7 +61,6 @@ class DelegatingVerifier(Verifier):
         self._new_credit: dict[VerifierSession, None] = {}
         self._new_trees: dict[VerifierSession, None] = {}
         self._may_preempt = False  # once for each result that had blocked requests
-        self._num_steps = 0
         self._last_result = BatchResult()
         self._num_idle_preemptions = 0
         self._feature_caches = {name: FeatureCache(size, info.kv_tokens) for name, size in info.features.items()}
@@ -81,11 +79,8 @@ class DelegatingVerifier(Verifier):
         """Whether ``complete`` would end a round without another step."""
         return bool(self._answerable)
 
-    def begin_kv_load(self, session_id: str) -> None:
-        self._loading_kv.add(session_id)
-
     def end_kv_load(self, session_id: str) -> None:
-        self._loading_kv.discard(session_id)
+        super().end_kv_load(session_id)
         session = self._table.get(session_id)
         if session is not None and session.round is not None:
             self._on_round(session)

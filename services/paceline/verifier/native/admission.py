@@ -1,8 +1,8 @@
 """KV cache admission and preemption. No I/O, clock or threads."""
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Protocol
 
+from paceline.engine.interface import PagedEngine
 from paceline.engine.kv_cache.pages import KvRequest
 from paceline.verifier.session_table import SessionTable
 from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierSession
@@ -10,17 +10,6 @@ from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierSession
 HEADROOM_TOKENS = 64  # admission leaves every running session KV pages for this many more tokens
 MIN_TOKENS_AHEAD = 32  # the pages for follow-up steps are topped up when they hold fewer
 MAX_USAGE_AHEAD = 0.9  # share of the KV cache
-
-
-class KvAllocator(Protocol):
-    """The methods of ``Engine`` that manage the KV cache."""
-
-    def admit(self, request: KvRequest) -> int | None: ...
-    def reserve(self, session_id: str, max_len: int) -> bool: ...
-    def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None: ...
-    def free(self, session_id: str, *, keep: bool = True, finished: bool = True) -> None: ...
-    @property
-    def num_used_kv_tokens(self) -> int: ...
 
 
 class KvAdmission:
@@ -36,7 +25,7 @@ class KvAdmission:
     """
 
     def __init__(
-        self, kv: KvAllocator, table: SessionTable, *, share_prefixes: bool, on_preempt: Callable[[str], None]
+        self, kv: PagedEngine, table: SessionTable, *, share_prefixes: bool, on_preempt: Callable[[str], None]
     ) -> None:
         self._kv = kv
         self._table = table
@@ -83,7 +72,7 @@ class KvAdmission:
         for session in short:
             length = len(session.ledger.tokens) + min(HEADROOM_TOKENS, session.output.remaining - 1)
             if length > session.num_reserved_tokens and self._kv.reserve(session.session_id, length):
-                session.mark_reserved(length)
+                session.num_reserved_tokens = length
 
     def reserve_or_preempt(self, sessions: Sequence[VerifierSession], now: float) -> None:
         """Reserve KV pages for the committed tokens of those sessions that are running, preempting as needed."""

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from paceline.common.types.images import ImageSpan
 from paceline.common.types.messages import StepReport
-from paceline.engine.interface import EngineInfo, Slice, SliceResult, StepPlan, StepResult
+from paceline.engine.interface import EngineInfo, PagedEngine, Slice, SliceResult, StepPlan, StepResult
 from paceline.text.output_processor import Detokenizer
-from paceline.verifier.native.admission import KvAdmission, KvAllocator
+from paceline.verifier.native.admission import KvAdmission
 from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.native.schedule import PrefillLimiter, RoundRobinQueue, TokenAllocation, schedule_step
 from paceline.verifier.native.step_share import StepShare, find_light_tenants
@@ -33,7 +33,7 @@ class ImageWait(NamedTuple):
 class NativeVerifier(Verifier):
     def __init__(
         self,
-        kv: KvAllocator,
+        kv: PagedEngine,
         info: EngineInfo,
         *,
         limits: VerifierLimits,
@@ -58,8 +58,6 @@ class NativeVerifier(Verifier):
         self._batch: dict[VerifierSession | None, Slice] = {}  # the same, for look-up
         self._num_prefill_tokens = 0  # among its rows
         self._follow_up: FollowUp | None = None
-        self._num_steps = 0
-        self._loading_kv: set[str] = set()
         self._awaiting_images: set[str] = set()
         self._new_image_waits: list[ImageWait] = []
 
@@ -74,12 +72,6 @@ class NativeVerifier(Verifier):
     def prefill_token_s(self) -> float:
         return self._prefill_limiter.prefill_token_s()
 
-    def begin_kv_load(self, session_id: str) -> None:
-        self._loading_kv.add(session_id)
-
-    def end_kv_load(self, session_id: str) -> None:
-        self._loading_kv.discard(session_id)
-
     def take_image_waits(self) -> list[ImageWait]:
         """Return the sessions that ``plan`` has held back since the last call."""
         waits, self._new_image_waits = self._new_image_waits, []
@@ -87,7 +79,7 @@ class NativeVerifier(Verifier):
 
     def end_image_wait(self, session: VerifierSession, duration_s: float) -> None:
         if session.is_open:
-            session.record_image_wait(duration_s)
+            session.image_wait_s = duration_s
             self._awaiting_images.discard(session.session_id)
 
     def decode_wait_s(self, now: float) -> float:

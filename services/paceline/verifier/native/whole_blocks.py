@@ -43,7 +43,7 @@ class WholeBlockPrefix(PageLoad):
                     continue
                 page = record.payload[number * size : (number + 1) * size]
                 if segment == KV and index >= len(self._hashes) - self._checkpoints.pool.span:
-                    self._checkpoints.write(self._hashes[index], [self._split.window_page(page)])
+                    self._checkpoints.write(self._hashes[index], [self._split.select(page, windowed=True)])
                 if self._pending is not None:
-                    data = self._split.kv_page(page) if segment == KV else page
+                    data = self._split.select(page, windowed=False) if segment == KV else page
                     self._blocks.write(self._pending, index, segment, data)

@@ -143,7 +143,7 @@ class KvConnector:
         del self._loads[session]
         self._prefilling.add(session)
         self._pricing.record_prefill_start(cached.loaded.end, len(session.ledger.tokens), now)
-        session.record_cache_load(now - started_s - cached.loaded.queued_s)
+        session.cache_load_s = now - started_s - cached.loaded.queued_s
         self._verifier.end_kv_load(session.session_id)
         self._wake()
 
