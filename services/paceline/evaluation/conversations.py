@@ -8,7 +8,7 @@ from paceline_client import AsyncClient, FinishReason, Speculation
 
 from paceline.common.files.prompts import Prompt
 from paceline.common.types.errors import Unavailable
-from paceline.speculation.figures import AcceptanceStats, ObservedRound
+from paceline.speculation.figures import ObservedRound
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,14 +38,6 @@ class ConversationResult:
     draft_wait_s: float
     verify_wait_s: float
     replies: tuple[Reply, ...] = ()
-
-    @property
-    def figures(self) -> AcceptanceStats:
-        return AcceptanceStats(self.rounds)
-
-    @property
-    def tokens_per_second(self) -> float:
-        return len(self.token_ids) / self.seconds
 
 
 async def run_conversation(

@@ -7,7 +7,8 @@ tokens are unobserved and excluded. Verified positions after a rejection count a
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
 
 from paceline.speculation.figures import ObservedRound
 
@@ -87,16 +88,11 @@ def fit_temperatures(rounds: Sequence[ObservedRound]) -> tuple[float, ...]:
     num_positions = max((observed.verified for observed in rounds), default=0)
     for position in range(num_positions):
         enough = len(survivals(rounds, position, fitted)) >= MIN_ROUNDS
-        fitted = (*fitted, min(GRID, key=_objective_at(rounds, position, fitted)) if enough else 1.0)
+        fitted = (*fitted, min(GRID, key=partial(_objective, rounds, fitted)) if enough else 1.0)
     return fitted
 
 
-def _objective_at(
-    rounds: Sequence[ObservedRound], position: int, earlier: tuple[float, ...]
-) -> Callable[[float], tuple[float, float]]:
-    def objective(temperature: float) -> tuple[float, float]:
-        value = ece(survivals(rounds, position, (*earlier, temperature)))
-        assert value is not None, "only positions that were seen are fitted"
-        return value, abs(math.log(temperature))  # ties go to the temperature closest to 1
-
-    return objective
+def _objective(rounds: Sequence[ObservedRound], earlier: tuple[float, ...], temperature: float) -> tuple[float, float]:
+    value = ece(survivals(rounds, len(earlier), (*earlier, temperature)))
+    assert value is not None, "only positions that were seen are fitted"
+    return value, abs(math.log(temperature))  # ties go to the temperature closest to 1

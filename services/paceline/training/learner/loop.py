@@ -6,7 +6,7 @@ All progress is in the folder and every step can be repeated, so a kill or a ful
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
+from subprocess import Popen
 
 from paceline.common.config.learner import LearnerConfig
 from paceline.common.runtime.reloader import file_signature
@@ -25,18 +25,12 @@ _PAUSE_FACTOR = 4.0
 _DRIFT_DIVISOR = 4
 
 
-class Cycle(Protocol):
-    def poll(self) -> int | None: ...
-    def kill(self) -> None: ...
-    def wait(self) -> int: ...
-
-
 class Learner:
-    def __init__(self, config: LearnerConfig, start_cycle: Callable[[], Cycle]) -> None:
+    def __init__(self, config: LearnerConfig, start_cycle: Callable[[], Popen[bytes]]) -> None:
         self._config = config
         self._folder = LearningFolder(config.folder)
         self._start_cycle = start_cycle
-        self._cycle: Cycle | None = None
+        self._cycle: Popen[bytes] | None = None
         self._attempts: Attempts | None = None  # of the latest cycle
         self._census = Census()
         self._verified: set[object] = set()  # file signatures of intact versions

@@ -52,14 +52,7 @@ def score_translated_model(
     """
     # A new drafter, so that no answer calibrates the next one's scores.
     drafter = TranslatingDrafter(engine, translator, window_tokens=window_tokens)
-    session = open_session(drafter, _SESSION, exchange, len(exchange.prompt))
-    predictions = []
-    for token in exchange.output:
-        (proposal,) = drafter.propose([DraftRequest(_SESSION, len(session.tokens), 1)])
-        predictions.append(Prediction(proposal.tokens, tuple(round(value, _DIGITS) for value in proposal.confidence)))
-        session.tokens.append(token)
-    drafter.close(_SESSION)
-    return predictions
+    return score_block_drafter(drafter, exchange, max_tokens=1)
 
 
 def steps_per_target_token(translator: Translator, exchanges: Sequence[Exchange]) -> float:
@@ -79,7 +72,9 @@ def open_session(drafter: Drafter, session_id: str, exchange: Exchange, num_toke
     return session
 
 
-def score_block_drafter(drafter: Drafter, exchange: Exchange, target: Engine | None = None) -> list[Prediction]:
+def score_block_drafter(
+    drafter: Drafter, exchange: Exchange, target: Engine | None = None, *, max_tokens: int = MAX_DRAFT_TOKENS
+) -> list[Prediction]:
     """Draft a block at every position. A hidden-state drafter needs the ``target``, loaded with its projector."""
     features, num_fed = b"", 0
     if isinstance(drafter, FeatureDrafter):
@@ -94,7 +89,7 @@ def score_block_drafter(drafter: Drafter, exchange: Exchange, target: Engine | N
             rows = features[num_fed * row_bytes : (base_len - 1) * row_bytes]
             drafter.feed([Features(_SESSION, num_fed, base_len - 1 - num_fed, rows, target.info.feature_dtype)])
             num_fed = base_len - 1
-        (proposal,) = drafter.propose([DraftRequest(_SESSION, base_len, MAX_DRAFT_TOKENS)])
+        (proposal,) = drafter.propose([DraftRequest(_SESSION, base_len, max_tokens)])
         predictions.append(Prediction(proposal.tokens, tuple(round(value, _DIGITS) for value in proposal.confidence)))
         session.tokens.append(token)
     drafter.close(_SESSION)

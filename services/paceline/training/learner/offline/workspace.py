@@ -8,14 +8,15 @@ from pathlib import Path
 
 import filelock
 
-from paceline.common.config.base import StrictConfig
-from paceline.common.files.atomic import write_atomically
 from paceline.common.types.errors import Unavailable
 from paceline.drafters.versions.folder import PRIVATE
 from paceline.training.capture.conversations import Conversation
+from paceline.training.learner.run import RunRecord
 
 
-class RunState(StrictConfig):
+class RunState(RunRecord):
+    file_name = "run.json"
+
     key: str  # of everything that defines the run
     training_token_s: float  # the measured time to train on one token
     generating_s: float = 0.0  # up to the last stored answer
@@ -26,7 +27,6 @@ class Workspace:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self.run = folder / "run"
-        self._state_file = self.run / "run.json"
 
     def answers_file(self, conversations: Iterable[Conversation]) -> Path:
         prompts_key = key_of(conversation.digest for conversation in conversations)
@@ -34,10 +34,7 @@ class Workspace:
 
     def resume(self, keys: Collection[str]) -> RunState | None:
         """Return the state of an unfinished run with one of the keys. Any other is discarded, but not its answers."""
-        try:
-            state = RunState.model_validate_json(self._state_file.read_bytes())
-        except FileNotFoundError, ValueError:
-            state = None
+        state = RunState.read(self.run)
         if state is not None and state.key in keys:
             return state
         self.end_run()
@@ -45,7 +42,7 @@ class Workspace:
 
     def save(self, state: RunState) -> None:
         self.run.mkdir(exist_ok=True)
-        write_atomically(self._state_file, state.model_dump_json().encode())
+        state.write(self.run)
 
     def end_run(self) -> None:
         shutil.rmtree(self.run, ignore_errors=True)
