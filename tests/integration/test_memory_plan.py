@@ -9,7 +9,8 @@ from paceline.common.types.errors import InvalidRequest
 from paceline.engine import probe
 from paceline.engine.assembly import EngineSpec
 from paceline.engine.kv_cache.capacity import KvBudget
-from paceline.engine.kv_cache.plan import KvCosts, KvDemand, plan_cache
+from paceline.engine.kv_cache.plan import KvCosts, KvDemand, KvPlan, plan_cache
+from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers import attention
 from paceline.engine.layers.recurrent import replace_recurrent_layers
 from paceline.engine.loader.checkpoint.cache_shape import cache_shape
@@ -41,6 +42,17 @@ def published(folder, name, weight_bytes=GIB):
     with (folder / "model.safetensors").open("wb") as sparse:
         sparse.truncate(weight_bytes)
     return LocalModel(folder, "m")
+
+
+def plan_bytes(costs: KvCosts, plan: KvPlan) -> int:
+    """Return the memory of a cache that is full. Its padding is never written, and takes none."""
+    num_bytes = plan.tokens * costs.token_bytes
+    if plan.windows is not None:
+        num_bytes += plan.windows.pages * PAGE * costs.window_token_bytes
+    if plan.states is not None:
+        num_bytes += plan.states.sessions * costs.shape.session_bytes
+        num_bytes += plan.states.checkpoints * costs.shape.state_bytes
+    return num_bytes
 
 
 def granted(model, available, **fields):
@@ -84,7 +96,7 @@ def test_a_context_is_served_in_full_or_refused(tmp_path, name, context):
         while_others_load = GIB + budget.max_bytes
         plan = plan_cache(costs, KvDemand(context, requires_context=True), budget, while_others_load, on_host=True)
         assert plan.tokens >= context
-        assert costs.plan_bytes(plan) <= budget.max_bytes
+        assert plan_bytes(costs, plan) <= budget.max_bytes
     longest = (context - 1) // 16 * 16
     with pytest.raises(InvalidRequest, match=f"--max-model-len: the KV cache for {context} .* holds {longest} tokens"):
         granted(model, least - 1000, max_model_len=context)
@@ -108,7 +120,7 @@ def test_states_and_windows_beside_a_configured_capacity_keep_to_the_limits(tmp_
     pages_bytes = demand.tokens * costs.token_bytes
 
     def extra_gib(budget, available):
-        return (costs.plan_bytes(plan_cache(costs, demand, budget, available, on_host=True)) - pages_bytes) / GIB
+        return (plan_bytes(costs, plan_cache(costs, demand, budget, available, on_host=True)) - pages_bytes) / GIB
 
     for budget, gib in (
         (KvBudget(), 2),

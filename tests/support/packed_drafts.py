@@ -4,8 +4,19 @@ from array import array
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
-from paceline.common.types.draft_tree import FRACTIONS, TOKEN_BYTES, Commit, Commits, Paths, find_path
+from paceline.common.types.draft_tree import (
+    FRACTIONS,
+    TOKEN_BYTES,
+    Commit,
+    Commits,
+    DraftTree,
+    Paths,
+    Trees,
+    TreeUpdate,
+    find_path,
+)
 from paceline.common.types.messages import EMPTY_PROPOSAL, Proposal
+from paceline.speculation.draft_buffer import DraftBuffer, rows_by_lease
 
 
 def path_after(paths: Paths, committed: Sequence[int]) -> Proposal:
@@ -16,6 +27,11 @@ def path_after(paths: Paths, committed: Sequence[int]) -> Proposal:
     tokens = array("I", paths.tokens[TOKEN_BYTES * start : TOKEN_BYTES * end])
     confidence = [FRACTIONS[value] for value in paths.confidences[start:end]]
     return Proposal(tuple(tokens), paths.drafter, paths.proposer_model_id, tuple(confidence))
+
+
+def replace_tree(buffer: DraftBuffer, tree_id: int, tree: DraftTree) -> None:
+    [rows] = rows_by_lease(Trees.of([TreeUpdate("", 0, tree_id, tree)])).values()
+    buffer.replace_rows(rows)
 
 
 def commit_rows(commits: Commits) -> list[Commit]:

@@ -13,9 +13,7 @@ from paceline.common.types.draft_tree import (
     FRACTIONS,
     MAX_PATH_TOKENS,
     TOKEN_BYTES,
-    DraftTree,
     Trees,
-    TreeUpdate,
     find_path,
 )
 from paceline.common.types.messages import NO_PROPOSER, Proposer
@@ -82,10 +80,6 @@ class DraftBuffer:
     def replace_rows(self, rows: Sequence[TreeRow]) -> None:
         if rows[0].tree_id >= self.rows[0].tree_id:
             self.rows = rows
-
-    def replace(self, tree_id: int, tree: DraftTree) -> None:
-        [rows] = rows_by_lease(Trees.of([TreeUpdate("", 0, tree_id, tree)])).values()
-        self.replace_rows(rows)
 
     def is_recent(self, text_len: int) -> bool:
         """Whether a drafter has found something lately, so that another tree may be on its way."""

@@ -16,6 +16,7 @@ from paceline.drafters.model import ModelDrafter
 from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.v1.common_pb2 import ModelDescription
 
+from tests.support.packed_drafts import replace_tree
 from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter, RecordingEngine, opening, task
 
 K = 4
@@ -74,7 +75,7 @@ def test_paths_that_arrive_one_step_late_fill_every_round(name):
     for _ in range(30):
         drafts = buffer.chain(worker.text).drafts
         for update in updates:
-            buffer.replace(update.id, update.tree)
+            replace_tree(buffer, update.id, update.tree)
         tokens = OUTPUT[len(worker.text) - len(PROMPT) :][: len(drafts) + 1]
         assert drafts == tokens[:-1]
         lengths.append(len(drafts))

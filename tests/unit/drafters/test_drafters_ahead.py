@@ -25,7 +25,7 @@ from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.speculation.step_budget import StepBudget
 
 from tests.models.engine_tiny import configs, tiny_engine
-from tests.support.packed_drafts import path_after
+from tests.support.packed_drafts import path_after, replace_tree
 from tests.unit.draft.draft_kit import SAMPLED, RecordingEngine, session
 from tests.unit.draft.tree_kit import Trees, continuations, paths_of, random_commit
 
@@ -411,7 +411,9 @@ def copying(lookup):
 
 def lookup_drafts(tree, text):
     buffer = DraftBuffer(max_drafts=64, vocab_size=64)
-    buffer.replace(1, tree._replace(proposers=tuple(paths for paths in tree.proposers if paths.drafter != "model")))
+    replace_tree(
+        buffer, 1, tree._replace(proposers=tuple(paths for paths in tree.proposers if paths.drafter != "model"))
+    )
     return buffer.chain(text).drafts
 
 

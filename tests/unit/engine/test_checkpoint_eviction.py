@@ -80,5 +80,6 @@ def test_another_question_about_a_document_is_a_cache_hit(name):
 def test_a_long_request_touches_little_more_than_its_layers_read(name):
     table, costs = table_for(name, 64 * GIB), costs_of(name)
     serve(table, text(0, 31_800), text(1, 200))
-    window_bytes = table.windows.checkpoints.num_touched * PAGE * costs.window_token_bytes
+    pool = table.windows.checkpoints
+    window_bytes = (len(pool.slots) - len(pool._untouched)) * PAGE * costs.window_token_bytes
     assert 1 < (32_000 * costs.token_bytes + window_bytes) / bytes_read(name, 32_000) <= 1.25

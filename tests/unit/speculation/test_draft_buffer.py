@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from paceline.common.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, find_path, join_paths
 from paceline.speculation.draft_buffer import DraftBuffer
 
-from tests.support.packed_drafts import path_after
+from tests.support.packed_drafts import path_after, replace_tree
 
 TEXT = [7, 8, 9]
 # Next to each other or to a separator, their bytes form a separator at an unaligned offset.
@@ -40,7 +40,7 @@ def certain(*proposers, **fields):
 
 def holding(tree):
     buffer = DraftBuffer(max_drafts=4, vocab_size=100)
-    buffer.replace(5, tree)
+    replace_tree(buffer, 5, tree)
     return buffer
 
 
@@ -69,17 +69,19 @@ def test_the_chain_has_the_highest_expected_gain_within_its_limits(proposers, co
         for length in range(1, min(len(tokens), limit, 4) + 1):
             gains[index, tokens[:length]] = sum(accumulate(confidences[:length], mul)) - sum(row_costs[:length]) / 255
     tree = DraftTree(len(TEXT), tuple(pack(*proposer) for proposer in proposers), bytes(costs))
-    chain = holding(tree).chain(TEXT + committed, sampled)
-    assert gains[chain.row_index, chain.drafts] == pytest.approx(max(gains.values()))
+    buffer = holding(tree)
+    chain = buffer.chain(TEXT + committed, sampled)
+    chosen = buffer.rows.index(chain.row) if chain.drafts else 0
+    assert gains[chosen, chain.drafts] == pytest.approx(max(gains.values()))
 
 
 def test_an_older_tree_is_ignored_and_an_empty_one_withdraws_the_drafts():
     buffer = holding(certain([1, 2]))
-    buffer.replace(4, certain([3]))
+    replace_tree(buffer, 4, certain([3]))
     assert (buffer.chain(TEXT).row.tree_id, buffer.chain(TEXT).drafts) == (5, (1, 2))
-    buffer.replace(5, certain([4]))
+    replace_tree(buffer, 5, certain([4]))
     assert buffer.chain(TEXT).drafts == (4,)
-    buffer.replace(6, certain())
+    replace_tree(buffer, 6, certain())
     assert buffer.chain(TEXT).drafts == ()
 
 
@@ -100,5 +102,5 @@ def test_a_tree_that_the_text_has_left_is_not_searched_again():
     assert buffer.chain(TEXT, [3]).drafts == ()
     assert buffer.chain(TEXT).drafts == ()
     assert buffer.is_recent(len(TEXT) + 1)
-    buffer.replace(5, certain([3, 4]))
+    replace_tree(buffer, 5, certain([3, 4]))
     assert buffer.chain(TEXT, [3]).drafts == (4,)

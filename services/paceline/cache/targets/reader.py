@@ -1,7 +1,7 @@
 """The target cache reader. It opens any cache in version 2 of DeepSpec's format."""
 
 import mmap
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -114,15 +114,6 @@ class TargetCache:
 
     def __iter__(self) -> Iterator[Sample]:
         return (self[sample_id] for sample_id in range(len(self)))
-
-    def intact_samples(self, on_corrupt: Callable[[CorruptSample], None]) -> Iterator[Sample]:
-        for sample_id in range(len(self)):
-            try:
-                sample = self[sample_id]
-            except CorruptSample as error:
-                on_corrupt(error)
-            else:
-                yield sample
 
     def _checked_shard(self, sample_id: int, index: Record) -> mmap.mmap:
         """Verify a sample and return its shard."""

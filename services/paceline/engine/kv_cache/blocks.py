@@ -164,7 +164,8 @@ class Blocks:
         skipped = max(0, pending.num_resident - index * self.pages)
         if skipped < self.pages:
             offset = skipped * self._memory.segments[segment]
-            self._memory.write_pages(segment, self._block_pages(pending.pages, index)[skipped:], data[offset:])
+            pages = tuple(pending.pages[index * self.pages + skipped : (index + 1) * self.pages])
+            self._memory.write_pages(segment, pages, data[offset:])
 
     def mark_missing(self, pending: PendingPrefix, start: int, end: int, segments: Collection[str]) -> None:
         """Record that these tokens were loaded without some feature segments."""
@@ -174,6 +175,3 @@ class Blocks:
     def finish_load(self, pending: PendingPrefix, num_blocks: int) -> None:
         """Publish the first ``num_blocks`` blocks of the prefix and free the other pages."""
         self._table.finish_load(pending, max(pending.num_resident, num_blocks * self.pages))
-
-    def _block_pages(self, pages: Sequence[int], index: int) -> tuple[int, ...]:
-        return tuple(pages[index * self.pages : (index + 1) * self.pages])

@@ -60,11 +60,6 @@ class CheckpointPool:
         self._clock = 0
         self._lock = threading.Lock()
 
-    @property
-    def num_touched(self) -> int:
-        """The slots that have ever been allocated, and so take memory."""
-        return len(self.slots) - len(self._untouched)
-
     def slot_of(self, page_hash: bytes) -> int | None:
         """Only the engine's thread allocates slots, so there the answer stays valid until it does."""
         with self._lock:

@@ -74,16 +74,6 @@ class KvCosts:
             return max(2 * pages_bytes, 3 * (num_bytes - pages_bytes))
         return num_bytes
 
-    def plan_bytes(self, plan: KvPlan) -> int:
-        """Return the memory of a cache that is full. Its padding is never written, and takes none."""
-        num_bytes = plan.tokens * self.token_bytes
-        if plan.windows is not None:
-            num_bytes += plan.windows.pages * PAGE * self.window_token_bytes
-        if plan.states is not None:
-            num_bytes += plan.states.sessions * self.shape.session_bytes
-            num_bytes += plan.states.checkpoints * self.shape.state_bytes
-        return num_bytes
-
     def longest_context(self, num_bytes: int) -> int:
         lengths = range(PAGE, num_bytes // self.token_bytes + 1, PAGE)
         return PAGE * bisect_right(lengths, num_bytes, key=self.needed_bytes)

@@ -23,6 +23,16 @@ def write(folder: Path, lengths: list[int], **options: object) -> None:
     seal(folder)
 
 
+def intact_keys(cache: TargetCache, lost: list[CorruptSample]) -> list[int]:
+    keys = []
+    for sample_id in range(len(cache)):
+        try:
+            keys.append(cache[sample_id].key)
+        except CorruptSample as error:
+            lost.append(error)
+    return keys
+
+
 @st.composite
 def caches(draw: st.DrawFn) -> tuple[CacheSpec, list[int], int, dict[str, Any]]:
     """Draw a spec, sample lengths, a number of writers and their options."""
@@ -101,7 +111,7 @@ def test_a_flipped_bit_is_reported_and_loses_one_sample(tmp_path: Path, part: in
         shard.write(bytes([byte ^ 4]))
     cache = TargetCache.open(tmp_path)
     lost: list[CorruptSample] = []
-    assert [item.key for item in cache.intact_samples(lost.append)] == [0, 2]
+    assert intact_keys(cache, lost) == [0, 2]
     name = ("input_ids", "attention_mask", "loss_mask", "target_hidden_states", "target_last_hidden_states")[part]
     report = verify(TargetCache.open(tmp_path))
     for found in (*lost, *report.corrupt):
@@ -116,7 +126,7 @@ def test_a_corrupt_index_record_is_reported(tmp_path: Path) -> None:
     index[56 + 16] ^= 2  # the second sample's input_ids
     (tmp_path / "samples.idx").write_bytes(index)
     lost: list[CorruptSample] = []
-    assert [item.key for item in TargetCache.open(tmp_path).intact_samples(lost.append)] == [0, 2]
+    assert intact_keys(TargetCache.open(tmp_path), lost) == [0, 2]
     assert [(error.sample_id, error.part) for error in lost] == [(1, "index")]
 
 

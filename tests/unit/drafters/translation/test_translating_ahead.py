@@ -14,6 +14,7 @@ from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.speculation.tree_timing import TreeSchedule
 
 from tests.support.agreement import agree
+from tests.support.packed_drafts import replace_tree
 from tests.unit.draft.draft_kit import RecordingEngine
 from tests.unit.draft.tree_kit import Trees, paths_of
 from tests.unit.drafters.translation.kit import KINDS, propose, random_text, reciting, tokenizer_files
@@ -44,7 +45,7 @@ def test_a_chain_outlasts_the_round_in_flight_and_computes_the_text_about_once(k
     num_rounds = 0
     while rest := tokens[len(state.tokens) :]:
         drafts = buffer.chain(state.tokens, limit=len(rest) - 1).drafts
-        buffer.replace(1, trees.grow()["s"])
+        replace_tree(buffer, 1, trees.grow()["s"])
         state.tokens += agree(drafts, rest[: len(drafts) + 1]).tokens
         num_rounds += 1
     assert len(tokens) / num_rounds > 3.5
