@@ -23,7 +23,6 @@ class Metric:
     kind: Kind
     name: str
     help: str
-    query: str = ""  # a PromQL example
     labels: tuple[str, ...] = ()
     buckets: tuple[float, ...] = ()  # ascending upper bounds, without +Inf
     merge_by_max: bool = False  # all replicas observe the same quantity, so a sum would count it several times
@@ -46,7 +45,6 @@ LENGTH_BUCKETS = (0, 1, 2, 3, 4, 6, 8, 12, 16, 32, 64)
 BUILD_INFO = _gauge(
     "paceline_build_info",
     "Always 1; the labels give the service and its version.",
-    "count by (service, version) (paceline_build_info)",
     ("service", "version"),
     merge_by_max=True,
     services=("router", "verifier", "draft"),
@@ -54,7 +52,6 @@ BUILD_INFO = _gauge(
 REDIS_UNAVAILABLE = _gauge(
     "paceline_redis_unavailable",
     "1 while Redis is down or refuses commands, otherwise 0, for each use of it, such as registry, cache or budgets.",
-    "max by (use) (paceline_redis_unavailable)",
     ("use",),
     merge_by_max=True,
     services=("router", "verifier", "draft"),
@@ -65,82 +62,67 @@ REDIS_UNAVAILABLE = _gauge(
 REQUESTS = _counter(
     "paceline_requests_total",
     "Finished requests by outcome: stop, length, cancelled, or the gRPC status code of an error.",
-    "sum by (outcome) (rate(paceline_requests_total[5m]))",
     ("model", "outcome"),
 )
 FALLBACKS = _counter(
     "paceline_route_fallbacks_total",
     "Requests that a route's fallback answered, by the reason why the selected model did not.",
-    "sum by (route, reason) (rate(paceline_route_fallbacks_total[5m]))",
     ("route", "reason"),
 )
 REQUEST_WARNINGS = _counter(
     "paceline_request_warnings_total",
     "HTTP requests that were served with a warning, such as for an unknown field or a tool that was left out.",
-    "sum by (api, code) (rate(paceline_request_warnings_total[5m]))",
     ("api", "code"),
 )
-RUNNING = _gauge("paceline_requests_running", "Requests that are running.", "paceline_requests_running")
-WAITING = _gauge(
-    "paceline_requests_waiting", "Requests waiting for admission, or held for a verifier.", "paceline_requests_waiting"
-)
+RUNNING = _gauge("paceline_requests_running", "Requests that are running.")
+WAITING = _gauge("paceline_requests_waiting", "Requests waiting for admission, or held for a verifier.")
 HELD = _gauge(
     "paceline_overload_queue_held_requests",
     "With a latency target: the waiting requests that are held until a verifier has room.",
-    "sum(paceline_overload_queue_held_requests)",
     ("model",),
 )
 OVERLOAD_REQUESTS = _counter(
     "paceline_overload_queue_requests_total",
     "With a latency target: requests that were offered to the verifiers, and those that were placed on one.",
-    "sum by (stage) (rate(paceline_overload_queue_requests_total[5m]))",
     ("model", "stage"),
 )
 OVERLOAD_TOKENS = _counter(
     "paceline_overload_queue_prefill_tokens_total",
     "With a latency target: expected uncached prompt tokens of the offered requests, and of the placed ones.",
-    "sum by (stage) (rate(paceline_overload_queue_prefill_tokens_total[5m]))",
     ("model", "stage"),
 )
 QUEUE_TIME = _histogram(
     "paceline_request_queue_seconds",
     "Time that a request waited for a budget, a concurrency slot and its first step, or until it was refused.",
-    "histogram_quantile(0.95, sum by (le) (rate(paceline_request_queue_seconds_bucket[5m])))",
     ("model",),
     LONG_BUCKETS_S,
 )
 FIRST_TOKEN = _histogram(
     "paceline_time_to_first_token_seconds",
     "Time from a request's arrival to its first committed token (TTFT).",
-    "histogram_quantile(0.95, sum by (le) (rate(paceline_time_to_first_token_seconds_bucket[5m])))",
     ("model",),
     LONG_BUCKETS_S,
 )
 INTER_TOKEN = _histogram(
     "paceline_inter_token_latency_seconds",
     "Inter-token latency (ITL). The time since the previous round is divided equally among a round's tokens.",
-    "sum(rate(paceline_inter_token_latency_seconds_sum[5m]))"
-    " / sum(rate(paceline_inter_token_latency_seconds_count[5m]))",
     ("model",),
     SHORT_BUCKETS_S,
 )
 DURATION = _histogram(
     "paceline_request_duration_seconds",
     "End-to-end latency of requests that completed successfully.",
-    "histogram_quantile(0.95, sum by (le) (rate(paceline_request_duration_seconds_bucket[5m])))",
     ("model",),
     LONG_BUCKETS_S,
 )
 PROMPT_TOKENS = _counter(
     "paceline_prompt_tokens_total",
     "Prompt tokens of finished requests.",
-    "sum(rate(paceline_prompt_tokens_total[5m]))",
     ("model",),
 )
 COMMITTED_TOKENS = _counter(
     "paceline_committed_tokens_total",
     "Output tokens by source: accepted, corrected, bonus or target_only.",
-    "sum by (source) (rate(paceline_committed_tokens_total[5m]))",
     ("model", "source"),
 )
 
@@ -149,70 +131,55 @@ COMMITTED_TOKENS = _counter(
 VERIFY_ROUNDS = _counter(
     "paceline_verify_rounds_total",
     "Rounds that verified at least one draft token.",
-    "sum by (drafter) (rate(paceline_verify_rounds_total[5m]))",
     ("model", "drafter"),
 )
 VERIFY_ROUND_TOKENS = _counter(
     "paceline_verify_round_tokens_total",
     "Tokens committed by rounds that verified draft tokens. Per such round, this is the mean accepted length.",
-    "sum by (drafter) (rate(paceline_verify_round_tokens_total[5m]))"
-    " / sum by (drafter) (rate(paceline_verify_rounds_total[5m]))",
     ("model", "drafter"),
 )
 DRAFT_TOKENS = _counter(
     "paceline_draft_tokens_total",
     "Draft tokens by fate: accepted, rejected, or unverified because the verifier trimmed them.",
-    'sum by (drafter) (rate(paceline_draft_tokens_total{fate="accepted"}[5m]))'
-    ' / sum by (drafter) (rate(paceline_draft_tokens_total{fate=~"accepted|rejected"}[5m]))',
     ("model", "drafter", "fate"),
 )
 LATE_DRAFT_TOKENS = _counter(
     "paceline_late_draft_tokens_total",
     "Tokens of proposals that arrived while no round was waiting for them.",
-    "rate(paceline_late_draft_tokens_total[5m])",
 )
 LATE_DRAFT_VERDICTS = _counter(
     "paceline_late_draft_verdicts_total",
     "A sample of the tokens that were drafted ahead, by whether they matched the output, up to the first mismatch. "
     "Most poor drafts are never verified, so they show only here.",
-    'sum by (drafter) (rate(paceline_late_draft_verdicts_total{verdict="accepted"}[5m]))'
-    " / sum by (drafter) (rate(paceline_late_draft_verdicts_total[5m]))",
     ("model", "drafter", "verdict"),
 )
 DRAFT_POSITIONS = _counter(
     "paceline_draft_position_total",
     "Verdicts on draft tokens by zero-based position, counted only if all earlier positions were accepted.",
-    'sum by (drafter, position) (rate(paceline_draft_position_total{verdict="accepted"}[5m]))'
-    " / sum by (drafter, position) (rate(paceline_draft_position_total[5m]))",
     ("model", "drafter", "position", "verdict"),
 )
 VERIFY_LENGTH = _histogram(
     "paceline_verify_length_tokens",
     "Draft tokens verified per round. The count includes rounds without draft tokens.",
-    "sum(rate(paceline_verify_length_tokens_sum[5m])) / sum(rate(paceline_verify_length_tokens_count[5m]))",
     ("model",),
     LENGTH_BUCKETS,
 )
 MISSED_DRAFTS = _counter(
     "paceline_missed_drafts_total",
     "Rounds that requested a draft and continued without one.",
-    "rate(paceline_missed_drafts_total[5m])",
 )
 AHEAD_ROUNDS = _counter(
     "paceline_draft_ahead_rounds_total",
     "Rounds that were drafted ahead, by result: hit if their tree had drafts, miss, or absent without a recent tree.",
-    'sum(rate(paceline_draft_ahead_rounds_total{result="hit"}[5m])) / sum(rate(paceline_draft_ahead_rounds_total[5m]))',
     ("result",),
 )
 HIDDEN_DRAFT_TIME = _counter(
     "paceline_hidden_draft_seconds_total",
     "Draft time that rounds did not wait for because of hits, as estimated by the draft worker.",
-    "rate(paceline_hidden_draft_seconds_total[5m])",
 )
 CALIBRATION_ERROR = _gauge(
     "paceline_draft_calibration_error",
     "Expected calibration error of the survival probabilities of recently verified draft tokens, in `auto` mode.",
-    "max by (drafter) (paceline_draft_calibration_error)",
     ("drafter",),
     merge_by_max=True,
 )
@@ -222,74 +189,61 @@ CALIBRATION_ERROR = _gauge(
 PHASES = _histogram(
     "paceline_round_phase_seconds",
     "Time that a round spent in each phase: waiting for its draft, for its batch, and for verification.",
-    "sum by (phase) (rate(paceline_round_phase_seconds_sum[5m]))"
-    " / sum by (phase) (rate(paceline_round_phase_seconds_count[5m]))",
     ("phase",),
     SHORT_BUCKETS_S,
 )
 LOST_ROUNDS = _counter(
     "paceline_lost_rounds_total",
     "Rounds that ended without a verdict because the request was abandoned or the verifier was lost.",
-    "rate(paceline_lost_rounds_total[5m])",
 )
 ROUTER_TIME = _counter(
     "paceline_router_busy_seconds_total",
     "Time that the router spent processing rounds.",
-    "rate(paceline_router_busy_seconds_total[5m])",
 )
 NETWORK_TIME = _counter(
     "paceline_network_seconds_total",
     "Time that rounds spent in transit to and from workers. It is included in the round phases.",
-    "rate(paceline_network_seconds_total[5m]) / scalar(sum(rate(paceline_verify_length_tokens_count[5m])))",
 )
 REOPENED = _counter(
     "paceline_session_reopens_total",
     "Sessions reopened because a worker had lost them or was out of sync.",
-    "sum by (side) (rate(paceline_session_reopens_total[5m]))",
     ("side",),
 )
 LINKS = _gauge(
     "paceline_links",
     "1 for the state of each worker connection: up, leaving (draining) or down. Replicas may report different states.",
-    'paceline_links{state="down"} > 0',
     ("side", "worker", "state"),
     merge_by_max=True,
 )
 LINK_LOSSES = _counter(
     "paceline_link_losses_total",
     "Lost worker connections.",
-    "increase(paceline_link_losses_total[15m])",
     ("side", "worker"),
 )
 LINK_MESSAGES = _counter(
     "paceline_link_messages_total",
     "Round messages sent to and received from workers.",
-    "sum(rate(paceline_link_messages_total[5m])) / sum(rate(paceline_committed_tokens_total[5m]))",
     ("side", "worker", "direction"),
 )
 LINK_BYTES = _counter(
     "paceline_link_bytes_total",
     "Bytes of round messages sent to and received from workers.",
-    "sum by (side, direction) (rate(paceline_link_bytes_total[5m]))",
     ("side", "worker", "direction"),
 )
 LINK_SESSIONS = _gauge(
     "paceline_link_sessions",
     "Sessions that the router has open on each worker.",
-    "sum by (side, worker) (paceline_link_sessions)",
     ("side", "worker"),
 )
 BREAKERS = _gauge(
     "paceline_breakers",
     "1 for the state of each draft worker's circuit breaker: closed, open or half_open.",
-    'paceline_breakers{state="open"} > 0',
     ("worker", "state"),
     merge_by_max=True,
 )
 KV_USAGE = _gauge(
     "paceline_kv_usage_ratio",
     "Fraction of each verifier's KV cache that is held by sessions.",
-    "max(paceline_kv_usage_ratio)",
     ("worker",),
     merge_by_max=True,
 )
@@ -299,29 +253,24 @@ KV_USAGE = _gauge(
 AUDIT_RECORDS = _counter(
     "paceline_audit_records_total",
     "Audit log records by fate: written, or dropped because the write queue was full.",
-    "sum by (fate) (rate(paceline_audit_records_total[5m]))",
     ("fate",),
 )
 UNAUDITED = _counter(
     "paceline_unaudited_answers_total",
     "Responses that sent tokens to the client before their audit records were written.",
-    "sum(increase(paceline_unaudited_answers_total[5m]))",
 )
 LOST_SPANS = _counter(
     "paceline_lost_spans_total",
     "Router spans that did not reach the collector.",
-    "sum(rate(paceline_lost_spans_total[5m]))",
 )
 GUARDRAIL_DECISIONS = _counter(
     "paceline_guardrail_decisions_total",
     "Guardrail decisions by rule and event, including refused rule files and undelivered alerts.",
-    "sum by (rule, event) (paceline_guardrail_decisions_total)",
     ("rule", "event"),
 )
 GUARDRAIL_RULES_VALID = _gauge(
     "paceline_guardrails_rules_valid",
     "0 while the guardrails file is refused and the last valid rules stay in force, otherwise 1.",
-    "min(paceline_guardrails_rules_valid)",
     merge_by_max=True,
 )
 
@@ -330,104 +279,87 @@ GUARDRAIL_RULES_VALID = _gauge(
 SESSIONS = _gauge(
     "paceline_sessions",
     "Sessions open on the worker.",
-    "sum by (job) (paceline_sessions)",
     services=("verifier", "draft"),
 )
 STEPS = _histogram(
     "paceline_step_seconds",
     "Duration of the target model's steps.",
-    "histogram_quantile(0.95, sum by (le) (rate(paceline_step_seconds_bucket[5m])))",
     buckets=SHORT_BUCKETS_S,
     services=("verifier",),
 )
 STEP_COST = _gauge(
     "paceline_step_cost_seconds",
     "Expected duration of a step with this many tokens, as measured at start-up and corrected while serving.",
-    "avg by (rows) (paceline_step_cost_seconds)",
     ("rows",),
     services=("verifier",),
 )
 STEP_ROWS_LIMIT = _gauge(
     "paceline_step_rows_limit",
     "Most tokens in a step, or 0 if the engine schedules its own steps, as vLLM does.",
-    "min(paceline_step_rows_limit)",
     services=("verifier",),
 )
 SESSIONS_LIMIT = _gauge(
     "paceline_sessions_limit",
     "Most sessions that the verifier opens.",
-    "sum(paceline_sessions_limit)",
     services=("verifier",),
 )
 STEP_ROWS = _counter(
     "paceline_step_rows_total",
     "Tokens computed in steps, excluding padding.",
-    "sum(rate(paceline_step_rows_total[5m])) / sum(rate(paceline_step_seconds_count[5m]))",
     services=("verifier",),
 )
 STEP_SESSIONS = _counter(
     "paceline_step_sessions_total",
     "Sessions per step, summed over all steps.",
-    "sum(rate(paceline_step_sessions_total[5m])) / sum(rate(paceline_step_seconds_count[5m]))",
     services=("verifier",),
 )
 FAILED_STEPS = _counter(
     "paceline_failed_steps_total",
     "Steps that failed for every session in them.",
-    "increase(paceline_failed_steps_total[15m])",
     services=("verifier",),
 )
 ROUNDS_WAITING = _gauge(
     "paceline_rounds_waiting",
     "Rounds waiting to be scheduled in a step.",
-    "sum(paceline_rounds_waiting)",
     services=("verifier",),
 )
 KV_TOKENS = _gauge(
     "paceline_kv_tokens",
     "KV cache capacity in tokens: held by sessions, or free. Free pages may still contain cached prefixes.",
-    'sum(paceline_kv_tokens{state="held"}) / sum(paceline_kv_tokens)',
     ("state",),
     services=("verifier",),
 )
 PREEMPTIONS = _counter(
     "paceline_preemptions_total",
     "Sessions preempted to free KV cache space.",
-    "increase(paceline_preemptions_total[15m])",
     services=("verifier",),
 )
 RECOMPUTED_TOKENS = _counter(
     "paceline_recomputed_tokens_total",
     "Tokens recomputed after preemption.",
-    "sum(rate(paceline_recomputed_tokens_total[5m]))",
     services=("verifier",),
 )
 CACHE_RECORDS = _counter(
     "paceline_cache_records_total",
     "Prefix cache records by cache tier and event, such as hits, misses, evicted and written.",
-    "sum by (tier, event) (rate(paceline_cache_records_total[5m]))",
     ("tier", "event"),
     services=("verifier",),
 )
 PROMPT_SOURCES = _counter(
     "paceline_cache_prompt_tokens_total",
     "Prompt tokens by source: the engine's KV cache, memory, redis, folder, or computed. Needs cache tiers.",
-    "sum by (source) (rate(paceline_cache_prompt_tokens_total[5m]))",
     ("source",),
     services=("verifier",),
 )
 CACHE_BYTES = _gauge(
     "paceline_cache_bytes",
     "Size of the prefix cache's in-memory tier.",
-    "sum(paceline_cache_bytes)",
     services=("verifier",),
 )
 DRAFT_RUNS = _histogram(
     "paceline_draft_run_seconds",
     "Duration of drafter runs. One run serves a batch of sessions. Of drafting ahead, only the time for one row "
     "per committed token counts.",
-    "sum by (drafter) (rate(paceline_draft_run_seconds_sum[5m]))"
-    " / sum by (drafter) (rate(paceline_draft_run_seconds_count[5m]))",
     ("drafter",),
     SHORT_BUCKETS_S,
     services=("draft",),
@@ -435,34 +367,29 @@ DRAFT_RUNS = _histogram(
 PROPOSED_TOKENS = _counter(
     "paceline_proposed_tokens_total",
     "Draft tokens proposed.",
-    "sum by (drafter) (rate(paceline_proposed_tokens_total[5m]))",
     ("drafter",),
     services=("draft",),
 )
 DRAFT_KV_TOKENS = _gauge(
     "paceline_draft_kv_tokens",
     "KV cache positions of the draft model that are held by sessions and by their branches drafted ahead.",
-    "max(paceline_draft_kv_tokens)",
     services=("draft",),
 )
 AHEAD_TIME = _counter(
     "paceline_draft_ahead_seconds_total",
     "Time spent drafting ahead beyond one row per committed token. It is not demand, and the autoscaler ignores it.",
-    "sum by (drafter) (rate(paceline_draft_ahead_seconds_total[5m]))",
     ("drafter",),
     services=("draft",),
 )
 AHEAD_CANDIDATES = _counter(
     "paceline_draft_ahead_candidates_total",
     "Branches that were begun while drafting ahead.",
-    "sum by (drafter) (rate(paceline_draft_ahead_candidates_total[5m]))",
     ("drafter",),
     services=("draft",),
 )
 FAILED_DRAFT_RUNS = _counter(
     "paceline_failed_draft_runs_total",
     "Drafter runs that failed for every session in them.",
-    "sum by (drafter) (increase(paceline_failed_draft_runs_total[15m]))",
     ("drafter",),
     services=("draft",),
 )
@@ -472,20 +399,17 @@ FAILED_DRAFT_RUNS = _counter(
 SCALE_LEADER = _gauge(
     "paceline_autoscaler_leader",
     "1 if this replica is the leader, otherwise 0.",
-    "sum(paceline_autoscaler_leader)",
     services=("autoscaler",),
 )
 SCALE_DECISIONS = _counter(
     "paceline_autoscaler_decisions_total",
     "Scaling decisions by the reason for resizing or holding a pool.",
-    "sum by (reason) (increase(paceline_autoscaler_decisions_total[15m]))",
     ("reason",),
     services=("autoscaler",),
 )
 DESIRED_REPLICAS = _gauge(
     "paceline_autoscaler_desired_replicas",
     "Desired number of workers in each pool. Only the leader reports it.",
-    "max by (deployment) (paceline_autoscaler_desired_replicas)",
     ("deployment",),
     services=("autoscaler",),
 )
@@ -493,14 +417,12 @@ NEEDED_REPLICAS = _gauge(
     "paceline_autoscaler_needed_replicas",
     "Workers of each pool that the current load needs, even beyond the pool's maximum or the GPU budget. Only the "
     "leader reports it, while it has valid metrics.",
-    "max by (deployment) (paceline_autoscaler_needed_replicas)",
     ("deployment",),
     services=("autoscaler",),
 )
 READY_REPLICAS = _gauge(
     "paceline_autoscaler_ready_replicas",
     "Workers of each pool that are ready to serve. Only the leader reports it.",
-    "max by (deployment) (paceline_autoscaler_ready_replicas)",
     ("deployment",),
     services=("autoscaler",),
 )
@@ -534,7 +456,7 @@ class VllmAlias:
         filters = "".join(f" Includes only {label} {' or '.join(values)}." for label, values in self.only.items())
         labels = ("model_name", *self.labels.values())
         text = f"vLLM-compatible view of {self.source.name}.{filters}"
-        return replace(self.source, name=self.name, help=text, query="", labels=labels)
+        return replace(self.source, name=self.name, help=text, labels=labels)
 
 
 # Planners and dashboards built for vLLM look for these names.

@@ -1,4 +1,4 @@
-"""Metric definitions, their text format, and the queries that use them: examples, the dashboard and the alerts."""
+"""Metric definitions, their text format, and the queries that use them: the dashboard and the alerts."""
 
 import json
 import re
@@ -67,12 +67,6 @@ def test_definitions_follow_prometheus_conventions() -> None:
         assert metric.help.endswith("."), metric.name
 
 
-@pytest.mark.parametrize("name", METRICS)
-def test_each_example_query_uses_its_metric(name: str) -> None:
-    assert name in METRICS[name].query
-    assert not list(query_errors(METRICS[name].query))
-
-
 def test_the_dashboard_and_alerts_use_only_existing_metrics() -> None:
     queries = [*dashboard(), *(rule["expr"] for rule in alerts())]
     assert len(queries) > 40
@@ -134,10 +128,9 @@ def test_a_malformed_line_is_skipped(line: str) -> None:
 
 def test_promtool_accepts_the_rules_and_queries(tmp_path: Path) -> None:
     run_promtool("check", "config", str(DEPLOY / "prometheus" / "prometheus.yaml"))  # the alerts, too
-    queries = [*dashboard(), *(metric.query for metric in METRICS.values())]
     rules = [
         {"record": f"query:{number}", "expr": query.replace("$__rate_interval", "5m")}
-        for number, query in enumerate(queries)
+        for number, query in enumerate(dashboard())
     ]
     file = tmp_path / "queries.yaml"
     file.write_text(yaml.safe_dump({"groups": [{"name": "queries", "rules": rules}]}))
