@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 import torch
-from paceline.common.types.draft_tree import Trees, TreeUpdate
 from paceline.common.types.messages import Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
 from paceline.common.types.params import SamplingParams
 from paceline.drafters.interface import AheadRequest, DraftRequest, DraftSession
@@ -22,6 +21,8 @@ from paceline.text.codec import TextCodec
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 from torch import Tensor
+
+from tests.support.tree_updates import TreeUpdate, trees_of
 
 VOCAB_SIZE = 5
 MAX_TOKENS = 5  # per response
@@ -197,7 +198,7 @@ class _Batch:
             self._drafter.prefill()
         result = self._drafter.draft_ahead(list(self._ahead.values()), lambda: 0.0, lambda: False)
         updates = [TreeUpdate(request.limits.session_id, 1, tree_id, tree) for request, tree in result.trees]
-        failures = self._verifier.receive_trees("r", Trees.of(updates), 0.0)
+        failures = self._verifier.receive_trees("r", trees_of(updates), 0.0)
         assert not failures, failures
 
     def _commit(self, session_id: str, verdict: Verdict) -> None:

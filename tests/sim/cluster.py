@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from paceline.common.types.draft_tree import Commits, Trees, TreeUpdate
+from paceline.common.types.draft_tree import Commits, Trees
 from paceline.common.types.errors import PacelineError
 from paceline.common.types.facts import RoundFact
 from paceline.common.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
@@ -24,6 +24,7 @@ from tests.sim.scenario import Outcome, Scenario
 from tests.sim.workers import CONTEXT_LENGTH, SimDraft, SimVerifier, fake_target_engine
 from tests.sim.world import World
 from tests.support.packed_drafts import path_after
+from tests.support.tree_updates import TreeUpdate, updates_of
 
 LIMIT_S = 600.0
 HEARTBEAT_S = 0.2
@@ -180,7 +181,7 @@ class Cluster(VirtualRouter):
     def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask | Trees]) -> None:
         for task in tasks:
             if isinstance(task, Trees):
-                for update in task.updates():
+                for update in updates_of(task):
                     self._check_tree(update)
         self.links[Side.VERIFIER, address].to_worker(list(tasks))
 

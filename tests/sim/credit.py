@@ -9,6 +9,7 @@ from paceline.verifier.native.verifier import NativeVerifier
 from tests.sim.provenance import Verified
 from tests.sim.world import World
 from tests.support.packed_drafts import path_after
+from tests.support.tree_updates import updates_of
 
 
 class CheckedVerifier(NativeVerifier):
@@ -20,7 +21,7 @@ class CheckedVerifier(NativeVerifier):
         self._proposals: dict[tuple[str, int], Proposal] = {}  # by session and round
 
     def receive_trees(self, router_id: str, trees: Trees, now: float) -> list[VerifyResult]:
-        self._trees.update(((update.session_id, update.id), update.tree) for update in trees.updates())
+        self._trees.update(((update.session_id, update.id), update.tree) for update in updates_of(trees))
         return super().receive_trees(router_id, trees, now)
 
     def submit(self, router_id: str, task: VerifyTask, now: float) -> VerifyResult | None:

@@ -4,19 +4,11 @@ from array import array
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
-from paceline.common.types.draft_tree import (
-    FRACTIONS,
-    TOKEN_BYTES,
-    Commit,
-    Commits,
-    DraftTree,
-    Paths,
-    Trees,
-    TreeUpdate,
-    find_path,
-)
+from paceline.common.types.draft_tree import FRACTIONS, TOKEN_BYTES, Commit, Commits, DraftTree, Paths, find_path
 from paceline.common.types.messages import EMPTY_PROPOSAL, Proposal
 from paceline.speculation.draft_buffer import DraftBuffer, rows_by_lease
+
+from tests.support.tree_updates import TreeUpdate, trees_of
 
 
 def path_after(paths: Paths, committed: Sequence[int]) -> Proposal:
@@ -30,7 +22,7 @@ def path_after(paths: Paths, committed: Sequence[int]) -> Proposal:
 
 
 def replace_tree(buffer: DraftBuffer, tree_id: int, tree: DraftTree) -> None:
-    [rows] = rows_by_lease(Trees.of([TreeUpdate("", 0, tree_id, tree)])).values()
+    [rows] = rows_by_lease(trees_of([TreeUpdate("", 0, tree_id, tree)])).values()
     buffer.replace_rows(rows)
 
 

@@ -2,12 +2,13 @@
 
 from array import array
 
-from paceline.common.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate, join_paths, pack_fractions
+from paceline.common.types.draft_tree import DraftTree, Paths, pack_fractions
 from paceline.common.types.messages import GRAMMAR, TokenSource
 from paceline.common.types.params import Grammar, GrammarKind
 
 from tests.engine_contract.harness import MAX_STEPS, params, random_prompt
 from tests.engine_contract.suite import SEEDED
+from tests.support.tree_updates import TreeUpdate, join_paths, trees_of
 from tests.vllm.kit import K
 
 CREDIT = 64
@@ -20,7 +21,7 @@ def send_tree(harness, session, *paths, is_growing=False, max_draft_tokens=K, co
     position = len(session.opening.tokens) + len(session.tokens)
     tree = DraftTree(position, (Paths("model", "small", max_draft_tokens, *packed),), draft_step_us=int(is_growing))
     update = TreeUpdate(session.opening.session_id, 1, position, tree)
-    assert not harness.verifier.receive_trees("r1", Trees.of([update]), harness.now)
+    assert not harness.verifier.receive_trees("r1", trees_of([update]), harness.now)
 
 
 def offer(harness, session, drafts, *, is_growing=False, **grant):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from paceline.common.config.verifier import LOOKUP_TOKENS, TargetEngineConfig, VerifierConfig, VllmConfig
-from paceline.common.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate
+from paceline.common.types.draft_tree import DraftTree, Paths
 from paceline.common.types.messages import Proposal
 from paceline.engine.loader.resolver import LocalModel
 from paceline.speculation.step_shape import StepPrices, StepProfile
@@ -18,6 +18,7 @@ from paceline.vllm_adapter import arguments, loading
 from paceline.vllm_adapter.widths import captured_widths
 from vllm.v1.outputs import ModelRunnerOutput
 
+from tests.support.tree_updates import TreeUpdate, trees_of
 from tests.unit.verifier.round_engine_kit import run_step, send_update
 from tests.unit.verifier.verifier_kit import Words, opening, task
 from tests.vllm.cpu_settings import CPU_ARGS
@@ -95,7 +96,7 @@ def record(engine, num_requests, credit, draft_share):
             sent = task(source, verifier.tokens(source.session_id)[source.prompt_len :], round_id=round_id)
             if credit > 1 and round_id > 1:
                 tree = DraftTree(sent.fence.base_len, (Paths.of(proposal),))
-                verifier.receive_trees("r1", Trees.of([TreeUpdate(source.session_id, 1, round_id, tree)]), 0)
+                verifier.receive_trees("r1", trees_of([TreeUpdate(source.session_id, 1, round_id, tree)]), 0)
             else:
                 verifier.submit("r1", replace(sent, proposal=proposal, trimmable=True, credit=credit), 0)
         send_update(verifier, engine)

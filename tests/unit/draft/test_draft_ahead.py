@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from paceline.common.types import wire
-from paceline.common.types.draft_tree import Commit, Commits, Trees, TreeUpdate
+from paceline.common.types.draft_tree import Commit, Commits, Trees
 from paceline.common.types.facts import DraftRun
 from paceline.common.types.messages import Proposal, ResyncReason
 from paceline.common.types.params import SamplingParams, VerificationMode
@@ -17,6 +17,7 @@ from paceline.engine.fake.engine import FakeOptions
 from paceline.speculation.tree_timing import TreeSchedule
 from paceline.telemetry.exposition import parse_samples
 
+from tests.support.tree_updates import TreeUpdate, updates_of
 from tests.support.waiting import bounded, until
 from tests.unit.draft.draft_kit import INCARNATION, RecordingEngine, opening, task
 from tests.unit.draft.draft_service_kit import batch, served
@@ -62,7 +63,7 @@ class Worker:
         results = self.core.complete(planned, outcome, self.now())
         self.core.check_integrity()
         assert all(router == "r" for router, _ in results)
-        return [one for _, result in results for one in (result.updates() if isinstance(result, Trees) else [result])]
+        return [one for _, result in results for one in (updates_of(result) if isinstance(result, Trees) else [result])]
 
     def run_all(self):
         results = []
@@ -334,7 +335,7 @@ async def test_the_service_follows_commits_survives_malformed_ones_and_counts_un
 
         async def has_followed():
             batches = wire.read_trees(await bounded(stream.read()), pytest.fail)
-            updates = [update for trees in batches for update in trees.updates()]
+            updates = [update for trees in batches for update in updates_of(trees)]
             return any(update.tree.position == 5 and paths_of(update.tree) for update in updates)
 
         await until(has_followed, "a tree after the commit")

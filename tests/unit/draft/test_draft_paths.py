@@ -17,6 +17,7 @@ from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.v1.common_pb2 import ModelDescription
 
 from tests.support.packed_drafts import replace_tree
+from tests.support.tree_updates import updates_of
 from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter, RecordingEngine, opening, task
 
 K = 4
@@ -63,7 +64,7 @@ class Worker:
         self.errors += filter(None, [outcome.ahead_error])
         results = self.core.complete(batch, outcome, 0.0)
         assert not self.core.has_work(self.core.default)
-        return [update for _, trees in results for update in trees.updates()]
+        return [update for _, trees in results for update in updates_of(trees)]
 
 
 @pytest.mark.parametrize("name", DRAFTERS)

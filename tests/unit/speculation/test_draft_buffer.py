@@ -7,10 +7,11 @@ from operator import mul
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from paceline.common.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, find_path, join_paths
+from paceline.common.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, find_path
 from paceline.speculation.draft_buffer import DraftBuffer
 
 from tests.support.packed_drafts import path_after, replace_tree
+from tests.support.tree_updates import join_paths
 
 TEXT = [7, 8, 9]
 # Next to each other or to a separator, their bytes form a separator at an unaligned offset.

@@ -5,7 +5,6 @@ import threading
 
 import pytest
 from paceline.common.types import wire
-from paceline.common.types.draft_tree import Trees
 from paceline.common.types.images import ImageSpan
 from paceline.common.types.messages import Proposer, TokenLogprobs
 from paceline.common.types.params import Grammar, GrammarKind, SamplingParams
@@ -23,6 +22,7 @@ from paceline.engine.sampling.sampler import NO_TOKEN
 from paceline.speculation.draft_buffer import rows_by_lease
 from paceline.verifier.delegating.process.channel import Channel, decode, encode_frame
 
+from tests.support.tree_updates import trees_of
 from tests.unit.verifier.verifier_kit import opening, paths, tree
 
 EVERY_OPTION = SamplingParams(
@@ -47,7 +47,7 @@ def relayed(message):
 
 
 def test_an_update_keeps_every_option_and_a_tree_from_the_wire():
-    batch = wire.to_verify_batch("r1", [Trees.of([tree(opening(), paths((1, 2), (1, 3)))])])
+    batch = wire.to_verify_batch("r1", [trees_of([tree(opening(), paths((1, 2), (1, 3)))])])
     [trees] = wire.read_trees(batch, pytest.fail)
     [rows] = rows_by_lease(trees).values()
     request = NewRequest(

@@ -5,11 +5,11 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from paceline.common.types.draft_tree import Trees
 from paceline.common.types.messages import MAX_CREDIT, ResyncReason, StepReport, Trace, round_trace
 from paceline.verifier.streams import VerdictStreams
 
 from tests.support.packed_drafts import path_after
+from tests.support.tree_updates import trees_of
 from tests.unit.verifier.verifier_kit import (
     ScriptedEngine,
     make_verifier,
@@ -86,7 +86,7 @@ def test_a_path_joins_the_next_step_if_it_still_fits(second, verified):
     verifier, engine = started(9)
     run_step(verifier, engine)
     run_step(verifier, engine)
-    verifier.receive_trees("r1", Trees.of([tree(SOURCE, paths((OUTPUT[0], second, *OUTPUT[2:5])))]), 0)
+    verifier.receive_trees("r1", trees_of([tree(SOURCE, paths((OUTPUT[0], second, *OUTPUT[2:5])))]), 0)
     verdict = verdict_of(run_step(verifier, engine))
     assert (verdict.verify_len, verdict.tokens) == (verified, OUTPUT[2 : 3 + verified])
 
@@ -151,7 +151,7 @@ def test_a_batch_runs_on_without_the_scheduler_and_the_likeliest_drafts_fill_its
         for confidence, source in sources.items():
             done = len(verifier.tokens(source.session_id)) - 1
             proposer = paths(text[done : done + 12], max_k=4, confidence=confidence)
-            verifier.receive_trees("r1", Trees.of([tree(source, proposer, after=done)]), 0)
+            verifier.receive_trees("r1", trees_of([tree(source, proposer, after=done)]), 0)
         result = engine.step(plan)
         following = verifier.follow_up().plan(result)
         assert [len(piece.tokens) for piece in following.slices] == rows
@@ -186,7 +186,7 @@ class RandomTrees:
             proposer = paths(wrong, right, max_k=rng.choice([1, 3, 12]))
             sent = tree(self._sources[name], proposer, tree_id=len(self._sent) + 1, after=after)
             self._sent[sent.id] = after, proposer
-            assert not self._verifier.receive_trees("r1", Trees.of([sent]), 0)
+            assert not self._verifier.receive_trees("r1", trees_of([sent]), 0)
 
     def check(self, name, verdict):
         if not verdict.tree_id:

@@ -5,12 +5,13 @@ from dataclasses import replace
 
 import pytest
 from paceline.common.types import wire
-from paceline.common.types.draft_tree import Trees, pack_fractions
+from paceline.common.types.draft_tree import pack_fractions
 from paceline.common.types.messages import GRAMMAR, ResyncReason
 from paceline.common.types.params import VerificationMode
 from paceline.common.types.workers import HeadInfo
 from paceline.engine.round_engine import BatchResult, ChosenDrafts
 
+from tests.support.tree_updates import trees_of
 from tests.unit.verifier import round_engine_kit as delegating
 from tests.unit.verifier.test_verifier_credit import update
 from tests.unit.verifier.test_verifier_grammars import REGEX, Anything
@@ -37,7 +38,7 @@ class Decoding:
         self.step()
 
     def send(self, *proposers, **fields):
-        return self.verifier.receive_trees("r1", Trees.of([tree(SOURCE, *proposers, **fields)]), 0)
+        return self.verifier.receive_trees("r1", trees_of([tree(SOURCE, *proposers, **fields)]), 0)
 
     def step(self, meanwhile=lambda: None):
         return delegating.step(self.verifier, self.engine, meanwhile=meanwhile)["s1"]
@@ -110,7 +111,7 @@ def test_the_last_token_of_the_output_is_not_drafted(make):
 
 @pytest.mark.parametrize(("router", "changes"), [("r2", {}), ("r1", {"lease_epoch": 2}), ("r1", {"session_id": "x"})])
 def test_only_the_lease_holder_can_send_a_tree(session, router, changes):
-    assert session.verifier.receive_trees(router, Trees.of([tree(replace(SOURCE, **changes), paths(RIGHT))]), 0) == []
+    assert session.verifier.receive_trees(router, trees_of([tree(replace(SOURCE, **changes), paths(RIGHT))]), 0) == []
     assert summary(session.step()) == PLAIN_ROUND
 
 
@@ -298,7 +299,7 @@ def test_a_chain_must_beat_what_the_head_has_gained(max_head_drafts, num_accepte
     for _ in range(5):
         engines_request(verifier, engine).buffer.head.observe(num_accepted)
     verifier.submit("r1", replace(task(SOURCE), is_update=True, credit=64, max_head_drafts=max_head_drafts), 0)
-    verifier.receive_trees("r1", Trees.of([tree(SOURCE, paths(OUTPUT[1:4], confidence=confidence), after=1)]), 0)
+    verifier.receive_trees("r1", trees_of([tree(SOURCE, paths(OUTPUT[1:4], confidence=confidence), after=1)]), 0)
     assert bool(engines_request(verifier, engine).next_drafts().tokens) == is_used
 
 
@@ -309,7 +310,7 @@ async def test_the_service_uses_a_tree_beside_a_malformed_one():
         stream = service.rounds()
         await stream.write(
             wire.to_verify_batch(
-                "r1", [Trees.of([malformed]), Trees.of([tree(SOURCE, paths(RIGHT), tree_id=3)]), task(SOURCE)]
+                "r1", [trees_of([malformed]), trees_of([tree(SOURCE, paths(RIGHT), tree_id=3)]), task(SOURCE)]
             )
         )
         [result], step = await read(stream)

@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any
 
 import torch
-from paceline.common.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, TreeUpdate, join_paths, pack_fractions
+from paceline.common.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, pack_fractions
 from paceline.common.types.messages import (
     Fence,
     PrefixDigest,
@@ -29,6 +29,8 @@ from paceline.engine.sampling.sampler import Row, sample
 from paceline.text.output_processor import Detokenizer
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
+
+from tests.support.tree_updates import TreeUpdate, join_paths
 
 TRACE = Trace(f"00-{1:032x}-{2:016x}-01")
 VOCAB = 12

@@ -9,10 +9,10 @@ them unread, and one ``bytes.find`` selects the path that the text has taken.
 
 from array import array
 from collections.abc import Iterable, Sequence
-from itertools import chain, groupby
+from itertools import chain
 from typing import Any, NamedTuple
 
-from paceline.common.types.messages import NO_PROPOSER, Proposal, Proposer
+from paceline.common.types.messages import Proposal, Proposer
 from paceline.common.types.params import MAX_DRAFT_TOKENS
 
 MAX_PATH_TOKENS = 2 * MAX_DRAFT_TOKENS  # a path spans the rounds that run while it is on its way
@@ -38,7 +38,7 @@ class Paths(NamedTuple):
     @classmethod
     def of(cls, proposal: Proposal, max_draft_tokens: int = MAX_DRAFT_TOKENS) -> Paths:
         """The proposal must have confidences."""
-        tokens, confidences = join_paths([array("I", proposal.tokens)], [pack_fractions(proposal.confidence)])
+        tokens, confidences = SEPARATOR + array("I", proposal.tokens), b"\0" + pack_fractions(proposal.confidence)
         return cls(proposal.drafter, proposal.proposer_model_id, max_draft_tokens, tokens, confidences)
 
 
@@ -62,11 +62,6 @@ def first_path(paths: bytes) -> Sequence[int]:
     return array("I", paths[TOKEN_BYTES * start : TOKEN_BYTES * end])
 
 
-def join_paths(tokens: Iterable[array[int]], confidences: Iterable[bytes | bytearray]) -> tuple[bytes, bytes]:
-    """Return the last two fields of ``Paths``."""
-    return SEPARATOR.join([b"", *tokens]), b"\0".join([b"", *confidences])
-
-
 class DraftTree(NamedTuple):
     position: int  # the length of the text that its paths continue
     proposers: tuple[Paths, ...] = ()
@@ -74,29 +69,18 @@ class DraftTree(NamedTuple):
     draft_step_us: int = 0  # set if a draft model keeps extending it
 
 
-class TreeUpdate(NamedTuple):
-    """Replaces a session's tree."""
-
-    session_id: str
-    lease_epoch: int  # on the worker that sends or receives it
-    id: int  # from a draft worker, the round of the task whose limits apply; to a verifier, a growing number
-    tree: DraftTree
-    echo_us: int = 0  # see ``speculation.tree_timing``
-
-
-_NO_PATHS = Paths(*NO_PROPOSER, 0, b"", b"")
 _NUM_TREE_COLUMNS = 9
 
 
 class Trees(NamedTuple):
-    """The ``TreeUpdate`` of many sessions as columns, with a row for each ``Paths``.
+    """Replaces the trees of many sessions. It holds them as columns, with a row for each ``Paths``.
 
     A session has one tree, whose rows are adjacent. A tree without paths has one row without tokens.
     """
 
     session_ids: Sequence[str] = ()
-    lease_epochs: Sequence[int] = ()
-    ids: Sequence[int] = ()
+    lease_epochs: Sequence[int] = ()  # on the worker that sends or receives the tree
+    ids: Sequence[int] = ()  # from a draft worker, the round whose task's limits apply; to a verifier, a growing number
     positions: Sequence[int] = ()
     proposers: Sequence[Proposer] = ()
     max_draft_tokens: Sequence[int] = ()
@@ -104,7 +88,7 @@ class Trees(NamedTuple):
     confidences: Sequence[bytes] = ()
     row_costs: Sequence[bytes] = ()
     draft_step_us: int = 0
-    echo_us: int = 0  # on the clock of one verifier, which should therefore hold all the sessions
+    echo_us: int = 0  # see ``speculation.tree_timing``; on the clock of one verifier, which should hold all sessions
 
     @property
     def columns(self) -> tuple[Any, ...]:
@@ -113,43 +97,6 @@ class Trees(NamedTuple):
     def select(self, rows: Sequence[int]) -> Trees:
         columns = [[column[row] for row in rows] for column in self.columns]
         return Trees._make((*columns, self.draft_step_us, self.echo_us))
-
-    @classmethod
-    def of(cls, updates: Sequence[TreeUpdate]) -> Trees:
-        rows = [
-            (
-                update.session_id,
-                update.lease_epoch,
-                update.id,
-                update.tree.position,
-                Proposer(paths.drafter, paths.proposer_model_id),
-                paths.max_draft_tokens,
-                paths.tokens,
-                paths.confidences,
-                update.tree.row_costs,
-            )
-            for update in updates
-            for paths in update.tree.proposers or (_NO_PATHS,)
-        ]
-        if not rows:
-            return cls()
-        draft_step_us = max(update.tree.draft_step_us for update in updates)
-        echo_us = max(update.echo_us for update in updates)
-        return cls._make((*map(list, zip(*rows, strict=True)), draft_step_us, echo_us))
-
-    def updates(self) -> list[TreeUpdate]:
-        updates = []
-        for session_id, group in groupby(range(len(self.ids)), self.session_ids.__getitem__):
-            rows = list(group)
-            proposers = tuple(
-                Paths(*self.proposers[row], self.max_draft_tokens[row], self.tokens[row], self.confidences[row])
-                for row in rows
-                if self.tokens[row]
-            )
-            first = rows[0]
-            tree = DraftTree(self.positions[first], proposers, self.row_costs[first], self.draft_step_us)
-            updates.append(TreeUpdate(session_id, self.lease_epochs[first], self.ids[first], tree, self.echo_us))
-        return updates
 
 
 class Commit(NamedTuple):

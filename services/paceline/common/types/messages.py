@@ -130,7 +130,7 @@ class Fence:
     lease_epoch: int  # grows each time the session is opened
     round_id: int  # grows each round within a lease
     base_len: int  # tokens, prompt included, the sender believes the session has
-    prefix_digest: bytes  # PrefixDigest over those tokens; in a result, see ``VerifyTask.takes_columns``
+    prefix_digest: bytes  # PrefixDigest over those tokens; a result may omit it
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """The router's sans-I/O state machine. It takes events with their time and produces ``Actions``.
 
-Each input goes to the part that handles it: ``verifier_placement``, ``draft_placement``, ``drafting``, ``relay``,
-``loop``, ``holding`` or ``expiry``.
+Each input goes to the part that handles it: ``verifier_placement``, ``drafts.placement``, ``drafts.drafting``,
+``drafts.relay``, ``loop``, ``holding`` or ``expiry``.
 
 The package never blocks, reads a clock or uses randomness, and an input takes time proportional to the sessions in it.
 The drivers are ``router.driver`` (asyncio) and ``tests.sim`` (virtual time).

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from paceline.common.types import wire
-from paceline.common.types.draft_tree import TOKEN_BYTES, Commit, Commits, DraftTree, Paths, Trees, TreeUpdate
+from paceline.common.types.draft_tree import TOKEN_BYTES, Commit, Commits, DraftTree, Paths
 from paceline.common.types.errors import InvalidRequest
 from paceline.common.types.messages import (
     DraftResult,
@@ -29,6 +29,7 @@ from paceline.common.types.messages import (
 from paceline.v1 import draft_pb2, verifier_pb2
 
 from tests.support.packed_drafts import commit_rows
+from tests.support.tree_updates import TreeUpdate, trees_of, updates_of
 from tests.unit.common.types.test_wire import draft_results, draft_tasks, names, tokens, u32, u64, verify_tasks
 
 FENCE = Fence("s", "i", 1, 2, 3, bytes(8))
@@ -41,8 +42,8 @@ def sent(message):
     return type(message).FromString(message.SerializeToString())
 
 
-def trees_of(*proposers, tree_id=1):
-    return Trees.of([TreeUpdate("s", 1, tree_id, DraftTree(3, proposers))])
+def one_tree(*proposers, tree_id=1):
+    return trees_of([TreeUpdate("s", 1, tree_id, DraftTree(3, proposers))])
 
 
 @st.composite
@@ -134,8 +135,8 @@ def test_inconsistent_verdict_columns_are_refused(column, values):
 
 @given(updates(), verify_tasks)
 def test_trees_share_a_batch_with_tasks(updates, task):
-    batch = sent(wire.to_verify_batch("r", [Trees.of(updates), task]))
-    assert [trees.updates() for trees in wire.read_trees(batch, pytest.fail)] == [updates]
+    batch = sent(wire.to_verify_batch("r", [trees_of(updates), task]))
+    assert [updates_of(trees) for trees in wire.read_trees(batch, pytest.fail)] == [updates]
     assert list(map(wire.from_verify_task, batch.tasks)) == [task]
 
 
@@ -150,9 +151,9 @@ def test_commits_share_a_batch_with_tasks(rows, task):
 
 @pytest.mark.parametrize("num_bytes", [7, 8, 16])
 def test_malformed_trees_are_left_out_with_a_warning(num_bytes):
-    good = trees_of(MODEL)._replace(session_ids=["other"])
+    good = one_tree(MODEL)._replace(session_ids=["other"])
     message = draft_pb2.DraftBatchResult()
-    for trees in (trees_of(LOOKUP, MODEL._replace(tokens=bytes(num_bytes))), good):
+    for trees in (one_tree(LOOKUP, MODEL._replace(tokens=bytes(num_bytes))), good):
         wire.to_trees(trees, message.tree_columns.add())
     warnings = []
     assert wire.read_trees(message, lambda *text: warnings.append(text)) == [good]

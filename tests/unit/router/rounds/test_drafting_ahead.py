@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 import pytest
-from paceline.common.types.draft_tree import Trees
 from paceline.common.types.facts import LateDraftScore
 from paceline.common.types.messages import StepReport
 from paceline.common.types.workers import DrafterInfo, DraftInfo
 
+from tests.support.tree_updates import trees_of
 from tests.unit.router.rounds.test_draft_recovery import play
 from tests.unit.router.rounds.test_transcripts import Router
 
@@ -187,7 +187,7 @@ def test_the_verdict_of_a_replaced_verifier_is_not_measured(router):
 
 def test_the_tree_of_an_ended_session_is_dropped(router):
     play(router, TREE, "cancel s")
-    router.rounds.relay_trees(Trees.of(list(router.trees.values())))
+    router.rounds.relay_trees(trees_of(list(router.trees.values())))
     assert router.drain_actions() == []
 
 
@@ -215,7 +215,7 @@ def test_the_trees_of_one_message_go_to_their_own_verifiers(router):
     play(router, "lost b", f"verifier w {VERIFIER}", "submit t mode=auto prompt=7,8", "opened t draft", "opened t")
     play(router, "verdict t 4 on", TREE, "tree t 1,2")
     from_worker = [update._replace(lease_epoch=2, id=2) for update in router.trees.values()]
-    router.rounds.relay_trees(Trees.of(from_worker))
+    router.rounds.relay_trees(trees_of(from_worker))
     assert router.drain_actions() == ["buffer on v: s tree 3 at 4 with 5,6,7,8", "buffer on w: t tree 3 at 3 with 1,2"]
 
 

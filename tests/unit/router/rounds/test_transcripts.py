@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from paceline.common.types.capabilities import VLLM, Capabilities
-from paceline.common.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate, join_paths, pack_fractions
+from paceline.common.types.draft_tree import DraftTree, Paths, pack_fractions
 from paceline.common.types.errors import InvalidRequest, Overloaded, PacelineError, StaleLease, Unavailable
 from paceline.common.types.messages import (
     GRAMMAR,
@@ -40,6 +40,7 @@ from paceline.speculation.steering import Restriction, Scope, Steering
 
 from tests.support.packed_drafts import commit_rows, path_after
 from tests.support.transcripts import check
+from tests.support.tree_updates import TreeUpdate, join_paths, trees_of, updates_of
 from tests.unit.router.router_workers import VLLM_CAPABILITIES
 
 SCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
@@ -132,7 +133,7 @@ class Router:
                     f"tell {address}: {one.session_id} has {_text(one.tokens)} at {one.position}" for one in commits
                 ]
             for address, batches in actions.trees.items():
-                updates = [update for trees in batches for update in trees.updates()]
+                updates = [update for trees in batches for update in updates_of(trees)]
                 self.trees.update(((update.session_id, update.lease_epoch), update) for update in updates)
                 lines += [f"buffer on {address}: {_tree(update)}" for update in updates]
             for address, tasks in actions.verifies.items():
@@ -245,7 +246,7 @@ class Router:
         paths = Paths("model", "small", request.max_draft_tokens, *packed)
         tree = DraftTree(len(self.rounds.sessions[session_id].tokens), (paths,), draft_step_us=1000)
         update = TreeUpdate(session_id, request.fence.lease_epoch, request.fence.round_id, tree)
-        self.rounds.relay_trees(Trees.of([update]))
+        self.rounds.relay_trees(trees_of([update]))
 
     def do_hits(self) -> list[str]:
         counters = self.rounds.counters

@@ -7,8 +7,8 @@ only a few such sessions in each step anyway, and a verifier that continues its 
 from collections import defaultdict
 from collections.abc import Sequence
 
-from paceline.common.types.draft_tree import Commits, DraftTree, Trees, TreeUpdate
-from paceline.common.types.messages import StepReport, Verdict, VerifyResult
+from paceline.common.types.draft_tree import Commits, Trees
+from paceline.common.types.messages import NO_PROPOSER, StepReport, Verdict, VerifyResult
 from paceline.router.rounds.sessions.lease import Lease
 from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.shared_state import RoundsState
@@ -66,10 +66,9 @@ class Relay:
         """Empty the verifier's buffer, because the session's drafter or its limits change."""
         session.slot.withdraw()
         if session.draft is not None and session.slot.has_tree(len(session.tokens)):
-            empty = TreeUpdate(
-                session.session_id, session.draft.epoch, session.round_id, DraftTree(len(session.tokens))
-            )
-            self._forward(Trees.of([empty]), [(0, session, session.draft)])
+            ids = [session.session_id], [session.draft.epoch], [session.round_id]
+            empty = Trees(*ids, [len(session.tokens)], [NO_PROPOSER], [0], [b""], [b""], [b""])
+            self._forward(empty, [(0, session, session.draft)])
 
     def _forward(self, trees: Trees, rows: Sequence[tuple[int, Session, Lease]]) -> None:
         """Address rows to their sessions' verifiers. Only the epochs and ids change."""

@@ -13,7 +13,7 @@ A batch is dispatched when all its members are ready, or at the draft deadline; 
 first round of a verifier lease is a prefill, so it is dispatched separately and delays no cohort. The session joins
 the smaller cohort in its second round.
 
-A batch that waits for a draft model's prefill has later deadlines, and holds back new prefills (see ``draft_prefill``).
+A batch that waits for a draft model's prefill has later deadlines, and holds back new prefills (``drafts.prefill``).
 """
 
 from collections.abc import Sequence
