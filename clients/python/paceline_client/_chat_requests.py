@@ -54,9 +54,7 @@ def build_chat_options(options: Mapping[str, Any]) -> generation_pb2.ChatOptions
     else:
         raise checks.invalid("tool_choice", expected="auto, none, required or a Tool", got=choice)
     if (parallel := options.get("parallel_tool_calls")) is not None:
-        if not isinstance(parallel, bool):
-            raise checks.invalid("parallel_tool_calls", expected="True or False", got=parallel)
-        built.parallel_tool_calls = parallel
+        built.parallel_tool_calls = checks.boolean("parallel_tool_calls", parallel)
     if (budget := options.get("thinking_token_budget")) is not None:
         expected = "a whole number from 0 to 2^31"
         built.thinking_token_budget = checks.integer("thinking_token_budget", budget, 0, 2**31, expected)

@@ -54,8 +54,7 @@ class Speculation:
             raise InvalidRequestError("speculation.max_draft_tokens: it is required when speculation.mode is fixed")
         if len(checks.text("speculation.drafter", self.drafter)) > 64:
             raise checks.invalid("speculation.drafter", expected="a name of at most 64 characters", got=self.drafter)
-        if not isinstance(self.continuations, bool):
-            raise checks.invalid("speculation.continuations", expected="True or False", got=self.continuations)
+        checks.boolean("speculation.continuations", self.continuations)
 
 
 class RequestOptions(TypedDict, total=False):

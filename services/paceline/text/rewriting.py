@@ -30,9 +30,8 @@ def _without_line_numbers(text: str) -> str:
     if len(indents) < 2:
         return text
     num_odd = sum(len(indent) % 2 for indent in indents)
-    num_padding = int(
-        2 * num_odd > len(indents)
-    )  # some tools put a space before each line, and code is indented evenly
+    # Some tools put a space before each line, and code is indented evenly.
+    num_padding = int(2 * num_odd > len(indents))
     return _LINE_NUMBER.sub(lambda match: match[1][num_padding:], text)
 
 

@@ -61,15 +61,10 @@ def _replace_factor(step: dict[str, Any]) -> int | None:
 
 
 def _steps(part: Any, sequence_key: str) -> list[dict[str, Any]]:
-    if part is None:
-        return []
-    step = json.loads(part.__getstate__())
-    return _flatten(step, sequence_key)
+    return [] if part is None else _flatten(json.loads(part.__getstate__()), sequence_key)
 
 
 def _flatten(step: dict[str, Any], sequence_key: str) -> list[dict[str, Any]]:
-    return (
-        [inner for child in step[sequence_key] for inner in _flatten(child, sequence_key)]
-        if sequence_key in step
-        else [step]
-    )
+    if sequence_key not in step:
+        return [step]
+    return [inner for child in step[sequence_key] for inner in _flatten(child, sequence_key)]

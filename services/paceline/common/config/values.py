@@ -132,7 +132,7 @@ def _may_be_empty_text(annotation: Any, key: str, *, in_file: bool) -> bool:
     Any other blank is a mistake: it would lift a rule's condition, or listen on every address.
     """
     for kind in _alternatives(annotation):
-        if _is_model(kind) and (field := kind.model_fields.get(key)):
+        if is_model(kind) and (field := kind.model_fields.get(key)):
             is_described = "empty" in (field.description or "").lower()
             if field.default == "":
                 return is_described or not in_file
@@ -172,14 +172,14 @@ def _alternatives(annotation: Any) -> tuple[Any, ...]:
     return (annotation,)
 
 
-def _is_model(kind: Any) -> bool:
+def is_model(kind: Any) -> bool:
     return isinstance(kind, type) and issubclass(kind, BaseModel)
 
 
 def _child(annotation: Any, key: str) -> Any:
     """Return the annotation of a field, a mapping's value or a list's item; Any if there is no such thing."""
     for kind in _alternatives(annotation):
-        if _is_model(kind) and key in kind.model_fields:
+        if is_model(kind) and key in kind.model_fields:
             return kind.model_fields[key].annotation
         if get_origin(kind) is dict:
             return get_args(kind)[1]
@@ -192,4 +192,4 @@ def _is_empty_section(node: Node, annotation: Any) -> bool:
     """Whether a group, mapping or list is left empty, and null has no meaning of its own there."""
     if node.value is not None or NoneType in (kinds := _alternatives(annotation)):
         return False
-    return any(_is_model(kind) or get_origin(kind) in (dict, tuple) for kind in kinds)
+    return any(is_model(kind) or get_origin(kind) in (dict, tuple) for kind in kinds)

@@ -12,7 +12,7 @@ from paceline.common.types.requests import Chunk, Completed, Started, StreamEven
 from paceline.common.types.response_ids import CHAT_PREFIX, COMPLETION_PREFIX
 from paceline.router.http.chat_message import ChatMessage
 from paceline.router.http.logprobs import NO_LOGPROBS, TokenCursor, chat_logprobs, completion_logprobs, prompt_logprobs
-from paceline.router.http.metrics import ContributingModels, record, speculative_decoding, total
+from paceline.router.http.metrics import ContributingModels, record, speculative_decoding
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.text_event import TEXT, TextEvent
 from paceline.router.validation import check_logprob_count
@@ -316,7 +316,7 @@ class CompletionBuilder:
         details = records[0] if len(records) == 1 else {"choices": records}
         return {
             "usage": usage | {"prompt_tokens_details": {"cached_tokens": sum(r.stats.cached for r in per_prompt)}},
-            "metrics": {"speculative_decoding": speculative_decoding(total([result.stats for result in results]))},
+            "metrics": {"speculative_decoding": speculative_decoding(*(result.stats for result in results))},
             "paceline": details | self._request.warnings.to_json(),
         }
 

@@ -1,8 +1,8 @@
 """Per-response speculation statistics, in vLLM's format, which benchmarks read, and in Paceline's fuller one."""
 
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
+from itertools import chain
 from typing import Any
 
 from paceline.common.types.messages import RoundStats, TokenSource, Trace
@@ -40,41 +40,28 @@ class ContributingModels:
                 self.drafters.append(drafter)
 
 
-def total(stats: Sequence[RoundStats]) -> RoundStats:
-    summed = RoundStats()
-    for choice in stats:
-        summed.rounds += choice.rounds
-        summed.drafted += choice.drafted
-        summed.missed_drafts += choice.missed_drafts
-        summed.per_round_verified += choice.per_round_verified
-        summed.per_round_accepted += choice.per_round_accepted
-        summed.speculative_commits += choice.speculative_commits
-        for source, count in choice.by_source.items():
-            summed.by_source[source] += count
-    return summed
-
-
-def speculative_decoding(stats: RoundStats) -> dict[str, Any]:
+def speculative_decoding(*choices: RoundStats) -> dict[str, Any]:
     """Build vLLM's ``metrics.speculative_decoding`` from the rounds that verified draft tokens.
 
     vLLM verifies every draft token, and its lists and totals must agree, so "drafted" means verified here.
     ``record`` also counts draft tokens that were never verified.
     """
-    verified = stats.per_round_verified
-    accepted = stats.per_round_accepted
+    verified = list(chain.from_iterable(stats.per_round_verified for stats in choices))
+    accepted = list(chain.from_iterable(stats.per_round_accepted for stats in choices))
+    num_verified, num_accepted = sum(verified), sum(accepted)
     rounds_by_accepted = Counter(accepted)
     num_steps = len(verified)
     max_verified = max(verified, default=0)
     return {
         "num_spec_steps": num_steps,
         "num_spec_tokens": max_verified,
-        "num_draft_tokens": stats.verified,
-        "num_accepted_draft_tokens": stats.accepted,
-        "mean_acceptance_length": 1 + (stats.accepted / num_steps if num_steps else 0.0),
-        "draft_acceptance_rate": stats.accepted / stats.verified if stats.verified else 0.0,
+        "num_draft_tokens": num_verified,
+        "num_accepted_draft_tokens": num_accepted,
+        "mean_acceptance_length": 1 + (num_accepted / num_steps if num_steps else 0.0),
+        "draft_acceptance_rate": num_accepted / num_verified if num_verified else 0.0,
         "acceptance_histogram": [rounds_by_accepted[count] for count in range(max_verified + 1)],
-        "per_step_accepted": list(accepted),
-        "per_step_drafted": list(verified),
+        "per_step_accepted": accepted,
+        "per_step_drafted": verified,
     }
 
 

@@ -11,6 +11,7 @@ from typing import Any, get_args
 from pydantic import BaseModel
 
 from paceline.common.config.router import UnknownFields
+from paceline.common.config.values import is_model
 from paceline.common.types.errors import Described, InvalidRequest
 from paceline.router.request_warnings import Warnings
 from paceline.router.validation import UNKNOWN_FIELD_HINT, UNKNOWN_PARAMETER, check_count
@@ -54,7 +55,7 @@ class FieldFilter:
         """Filter those of ``values`` that ``model`` declares as objects, at any depth."""
         filtered = dict(values)
         for name, field in model.model_fields.items():
-            nested = next((kind for kind in get_args(field.annotation) if _is_model(kind)), None)
+            nested = next((kind for kind in get_args(field.annotation) if is_model(kind)), None)
             if nested is not None and isinstance(values.get(name), dict):
                 names = {inner.alias or key for key, inner in nested.model_fields.items()}
                 path = f"{prefix}{name}."
@@ -96,7 +97,3 @@ def near_miss_of(name: str, candidates: Set[str]) -> str:
 
 def _letters(name: str) -> str:
     return "".join(filter(str.isalnum, name)).casefold()
-
-
-def _is_model(kind: object) -> bool:
-    return isinstance(kind, type) and issubclass(kind, BaseModel)
