@@ -16,7 +16,8 @@ SECTIONS = {
 
 def render() -> str:
     parts = [
-        "[Operations](guides/operate.md) explains scraping and alerts. For queries, see the dashboard, `deploy/grafana/paceline.json`."
+        "[Operations](guides/operate.md) explains scraping and alerts. "
+        "For queries, see the dashboard, `deploy/grafana/paceline.json`."
     ]
     for export, metrics in all_metrics().items():
         title, summary = SECTIONS[export]

@@ -24,7 +24,6 @@ from bench.speculation.pair import cases, workload
 from bench.speculation.replay.recording import Recording, load_recording, recording_file
 
 _REPORTS = {"parts": "ablation", "modes": "ablation_modes", "overlap": "ablation_overlap"}
-_OLD_NAMES = {"simulated": "parts"}
 _FIRST_REPORTED_SEED = 1000
 
 
@@ -59,14 +58,14 @@ def _measure(case: str, arguments: Namespace, pool: Executor) -> bool:
 
 def main(argv: list[str]) -> int:
     options = parser()
-    arguments = cases.parse_options("ablation", options, [*_REPORTS, *_OLD_NAMES], argv)
+    arguments = cases.parse_options("ablation", options, list(_REPORTS), argv)
     if arguments.report and (arguments.tuning or arguments.only):
         options.error("a stored report has all scenarios, and none of the tuning seeds")
     if not any(arguments.only in name for name in SCENARIOS):
         options.error(f"no scenario's name contains {arguments.only!r}")
     passed = {}
     with ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool:
-        for case in (_OLD_NAMES.get(name, name) for name in arguments.cases):
+        for case in arguments.cases:
             with report.reporting(_REPORTS[case], arguments):
                 print(report.header("ablation", argv), flush=True)
                 passed[case] = _measure(case, arguments, pool)

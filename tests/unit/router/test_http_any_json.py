@@ -9,7 +9,7 @@ import pytest
 from paceline.common.types.errors import InvalidRequest
 
 from tests.acceptance.hostile.bodies import VALID_BODIES
-from tests.unit.router.test_http_api_table import COMMON, ENDPOINTS, rows
+from tests.unit.router.test_http_api_table import ENDPOINTS, EXAMPLES
 from tests.unit.router.test_http_endpoints import client_of
 
 KINDS: tuple[object, ...] = (None, True, -1, 10**400, 0.5, "", "\ud800", [], [[]], [None], {}, {"type": {}})
@@ -37,10 +37,10 @@ async def test_no_json_value_causes_an_internal_error(path: str, valid_body: dic
         assert [body for body in variants(valid_body) if await status(body) not in {200, 400}] == []
 
 
-@pytest.mark.parametrize("heading", ENDPOINTS)
-def test_documented_fields_raise_only_invalid_request(heading: str) -> None:
-    endpoint = ENDPOINTS[heading]
-    examples = [json.loads("{" + example + "}") for table, _, example, _ in rows() if table in {heading, COMMON}]
+@pytest.mark.parametrize("name", ENDPOINTS)
+def test_documented_fields_raise_only_invalid_request(name: str) -> None:
+    endpoint = ENDPOINTS[name]
+    examples = [example for table in ("common", name) for _, _, example in EXAMPLES[table]]
     assert examples
     for example in examples:
         for given in variants(example):
