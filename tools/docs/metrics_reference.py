@@ -13,12 +13,13 @@ SECTIONS = {
     "otlp": ("OTLP", "These are exported over OTLP only."),
 }
 
+_INTRODUCTION = """\
+[Operations](guides/operate.md) explains scraping and alerts. For queries, see the dashboard,
+`deploy/grafana/paceline.json`."""
+
 
 def render() -> str:
-    parts = [
-        "[Operations](guides/operate.md) explains scraping and alerts. "
-        "For queries, see the dashboard, `deploy/grafana/paceline.json`."
-    ]
+    parts = [_INTRODUCTION]
     for export, metrics in all_metrics().items():
         title, summary = SECTIONS[export]
         rows = (
