@@ -40,7 +40,7 @@ def test_the_wheels_share_no_file_and_the_server_keeps_its_own_sdk(tmp_path):
 def test_the_sdk_loads_beside_another_version_of_the_protocol(implementation):
     code = """
 from google.protobuf import descriptor_pb2, descriptor_pool
-with open("../../tests/compat/surface/72f6b42.binpb", "rb") as image:
+with open("../../tests/compat/surface/c02a330.binpb", "rb") as image:
     for file in descriptor_pb2.FileDescriptorSet.FromString(image.read()).file:
         descriptor_pool.Default().AddSerializedFile(file.SerializeToString())
 from paceline_client._proto.generation_pb2 import Started

@@ -111,8 +111,11 @@ class Scripted(ABC):
         return common.OpenResponse(incarnation=self.incarnation)
 
     async def Release(self, request: Any, context: Any) -> Any:  # noqa: N802
-        self.released.append(request.session_id)
-        return common.ReleaseResponse(released=self.sessions.pop(request.session_id, None) is not None)
+        was_open = request.session_id in self.sessions
+        for item in (request, *request.more):
+            self.released.append(item.session_id)
+            self.sessions.pop(item.session_id, None)
+        return common.ReleaseResponse(released=was_open)
 
     def refusal(self, fence: Fence) -> Resync | None:
         session = self.sessions.get(fence.session_id)
