@@ -53,6 +53,7 @@ _MAX_NAME_CHARS = 256
 _VLLM_SESSIONS = 264  # 256, and one in 32 for short requests
 
 # Hidden-state drafters bundled with Paceline, by target model.
+_MODULES = {**{service: f"paceline.{service}" for service in KINDS}, "learner": "paceline.training.learner"}
 SHIPPED = {"demo": Path(__file__).parents[1] / "drafters" / "shipped" / "SmolLM2-135M-Instruct-dspark"}
 
 
@@ -99,7 +100,7 @@ class ClusterSpec:
     log_dir: Path | None = None
     """Logs and effective configurations; by default a temporary folder, removed after a run without failures."""
     commands: Mapping[str, tuple[str, ...]] = field(
-        default_factory=lambda: {service: module_arguments(f"paceline.{service}") for service in (*KINDS, "learner")}
+        default_factory=lambda: {service: module_arguments(module) for service, module in _MODULES.items()}
     )
     """Python arguments that start each service. Tests replace them."""
     engine: str = NATIVE

@@ -15,7 +15,7 @@ DESCRIPTION = "The learner: trains new versions of the drafter on a cluster's tr
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    options = init_service("learner", DESCRIPTION, LearnerConfig, arguments)
+    options = init_service("training.learner", DESCRIPTION, LearnerConfig, arguments)
     try:
         config = load(LearnerConfig, options.config, options.overrides)
         identity(config)
