@@ -51,9 +51,9 @@ SELF_WEIGHTS = "int4"
 _MIN_CONTEXT_LENGTH = 16
 _MAX_NAME_CHARS = 256
 _VLLM_SESSIONS = 264  # 256, and one in 32 for short requests
+_MODULES = {**{service: f"paceline.{service}" for service in KINDS}, "learner": "paceline.training.learner"}
 
 # Hidden-state drafters bundled with Paceline, by target model.
-_MODULES = {**{service: f"paceline.{service}" for service in KINDS}, "learner": "paceline.training.learner"}
 SHIPPED = {"demo": Path(__file__).parents[1] / "drafters" / "shipped" / "SmolLM2-135M-Instruct-dspark"}
 
 

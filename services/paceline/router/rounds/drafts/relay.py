@@ -66,8 +66,17 @@ class Relay:
         """Empty the verifier's buffer, because the session's drafter or its limits change."""
         session.slot.withdraw()
         if session.draft is not None and session.slot.has_tree(len(session.tokens)):
-            ids = [session.session_id], [session.draft.epoch], [session.round_id]
-            empty = Trees(*ids, [len(session.tokens)], [NO_PROPOSER], [0], [b""], [b""], [b""])
+            empty = Trees(
+                session_ids=[session.session_id],
+                lease_epochs=[session.draft.epoch],
+                ids=[session.round_id],
+                positions=[len(session.tokens)],
+                proposers=[NO_PROPOSER],
+                max_draft_tokens=[0],
+                tokens=[b""],
+                confidences=[b""],
+                row_costs=[b""],
+            )
             self._forward(empty, [(0, session, session.draft)])
 
     def _forward(self, trees: Trees, rows: Sequence[tuple[int, Session, Lease]]) -> None:
