@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from typing import Any, Protocol
 
 from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.errors import PacelineError, Unavailable
 from paceline.common.types.requests import UNRESTRICTED, Model, Quota, Request, Started, StreamEvent
 from paceline.router.images.chat import ChatImages
@@ -160,7 +161,6 @@ class LazyBackend:
         return own | dict(self._router.stats() if self._router else {})
 
     async def close(self, grace_s: float) -> None:
-        self._task.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_and_wait(self._task)
         if self._router is not None:
             await self._router.close(grace_s)

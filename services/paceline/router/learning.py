@@ -11,6 +11,7 @@ from typing import Any
 
 from paceline.common.files.completions import CapturedCompletion
 from paceline.common.runtime.rate_limited_log import RateLimitedLogger
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.errors import InvalidRequest
 from paceline.common.types.facts import RequestFact, RoundFact
 from paceline.common.types.requests import REPLAY_OF, Completed
@@ -51,8 +52,7 @@ class LearningMonitor:
 
     async def close(self) -> None:
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_and_wait(self._task)
             await self._sync_briefly()
 
     def session_started(self, fact: RequestFact) -> None:

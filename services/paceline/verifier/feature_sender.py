@@ -9,6 +9,7 @@ import grpc
 
 from paceline.common.runtime.rpc.calls import readable
 from paceline.common.runtime.rpc.trust import Connect
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.errors import PacelineError
 from paceline.common.types.wire import from_want, to_chunk
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
@@ -59,9 +60,7 @@ class FeatureSender:
                 for address in self._feeds.addresses - streams.keys():
                     streams[address] = asyncio.create_task(self._maintain_stream(address))
         finally:
-            for task in streams.values():
-                task.cancel()
-            await asyncio.gather(*streams.values(), return_exceptions=True)
+            await cancel_and_wait(*streams.values())
 
     async def _maintain_stream(self, address: str) -> None:
         """Keep a stream to a draft worker open while it needs features, reconnecting with backoff."""
@@ -104,8 +103,7 @@ class FeatureSender:
             reader.result()
         finally:
             self._feeds.on_disconnect(address)
-            reader.cancel()
-            await asyncio.gather(reader, return_exceptions=True)
+            await cancel_and_wait(reader)
             call.cancel()
 
     async def _send(self, address: str, call: Any) -> None:

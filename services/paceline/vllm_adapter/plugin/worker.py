@@ -13,6 +13,7 @@ from itertools import takewhile
 from paceline.common.runtime.rate_limited_log import RateLimitedLogger
 from paceline.common.runtime.rpc.breaker import Breaker, BreakerState
 from paceline.common.runtime.rpc.trust import Connect
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.draft_tree import MAX_PATH_TOKENS, Commits, Trees
 from paceline.common.types.errors import DeadlineExceeded, PacelineError, Unavailable
 from paceline.common.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, SessionOpen
@@ -135,9 +136,7 @@ class Worker:
 
     async def close(self) -> None:
         self.release_all()
-        for holder in self._holders:
-            holder.cancel()
-        await asyncio.gather(*self._holders, return_exceptions=True)
+        await cancel_and_wait(*self._holders)
         await self._link.close()  # the end of the stream releases the worker's sessions
 
     # Leases -----------------------------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Any, Protocol
 
 from paceline.common.runtime.rpc.calls import Context, abort_on_error
+from paceline.common.runtime.tasks import cancel_and_wait
 from paceline.common.types.errors import InvalidRequest
 
 MAX_UNSENT = 1024  # messages; more than any credit, so a full queue means that the router is stuck
@@ -35,8 +36,7 @@ async def reading(
             if reader.done() and not reader.cancelled():
                 reader.result()
     finally:
-        reader.cancel()
-        await asyncio.gather(reader, return_exceptions=True)
+        await cancel_and_wait(reader)
 
 
 class RouterStream(ABC):
