@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from functools import partial
 from typing import Any
 
 import httpx
@@ -32,15 +33,23 @@ async def check_for_leaks(num_requests: int) -> str:
         await _send_requests(client, CONCURRENCY * 2, rng)  # creates the connections, caches and threads that persist
         tasks_before, descriptors_before = await _count_tasks_and_descriptors(http)
         num_cancelled = await _send_requests(client, num_requests, rng)
-        # Those requests are preempted only a few times in a thousand. Two that each need every page always are.
-        await asyncio.gather(_fill_kv_cache(client), _fill_kv_cache(client))
+        await wait_until(partial(_compete_for_kv_cache, http, client), "a request to be preempted")
         tasks, descriptors = await _count_tasks_and_descriptors(http)
         assert tasks <= tasks_before, f"{tasks - tasks_before} tasks leaked"
         assert descriptors <= descriptors_before, f"{descriptors - descriptors_before} file descriptors leaked"
         await _fill_kv_cache(client)
-        verifier = next(worker for worker in await _workers(http) if worker["side"] == "verifier")
-    assert verifier["preemptions"], "no request was preempted"
-    return f"{num_requests} requests, {num_cancelled} cancelled, {verifier['preemptions']} preemptions: nothing leaked"
+        num_preemptions = await _count_preemptions(http)
+    return f"{num_requests} requests, {num_cancelled} cancelled, {num_preemptions} preemptions: nothing leaked"
+
+
+async def _compete_for_kv_cache(http: httpx.AsyncClient, client: AsyncClient) -> bool:
+    """Short requests are rarely preempted. One of two that each need every page is, unless they miss each other."""
+    await asyncio.gather(_fill_kv_cache(client), _fill_kv_cache(client))
+    return await _count_preemptions(http) > 0
+
+
+async def _count_preemptions(http: httpx.AsyncClient) -> int:
+    return sum(worker["preemptions"] for worker in await _workers(http) if worker["side"] == "verifier")
 
 
 async def _fill_kv_cache(client: AsyncClient) -> None:

@@ -16,7 +16,7 @@ from tests.e2e.test_web_page import open_page, send_prompt, set_option
 from tests.e2e.test_web_page_answers import chat
 from tests.models.vision_kit import save_smolvlm
 from tests.support.scripted_model import Script, frontend, scripted_cluster
-from tests.support.waiting import PATIENT_ROUTER
+from tests.support.waiting import PATIENT_ROUTER, until
 from tests.unit.router.router_kit import cluster
 from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier
 
@@ -180,7 +180,8 @@ async def test_an_answer_that_breaks_off_stays_on_screen_and_in_the_history(brow
         shown = await page.locator("[aria-busy=false] .text").text_content()
         await page.get_by_label("Message").fill("Go on")
         await page.keyboard.press("Enter")
-        await page.wait_for_function("document.querySelector('#prompt').value === 'Go on'")
+        await until(page.get_by_label("Message").input_value, "the unsent message to return")
+        assert await page.get_by_label("Message").input_value() == "Go on"
         assert history(bodies[-1]) == ["Go", shown, "Go on"]
         page.errors[:] = [text for text in page.errors if "net::ERR_" not in text]
 
