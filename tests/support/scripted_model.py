@@ -166,14 +166,14 @@ async def scripted_workers(script, files=None, *, old_verifier=False):
 
 
 @asynccontextmanager
-async def frontend(settings, *, keys=OPEN, spans=None):
+async def frontend(settings, *, keys=OPEN, spans=None, outage_wait_s=PATIENCE_S):
     config = RouterConfig(**settings)
     router = await (
         Router.connect(config, keys=keys, spans=spans) if spans else connected(config, random.SystemRandom(), keys)
     )
     ingress = grpc_ingress(router, keys, "127.0.0.1", 0, max_calls=64, shared=False, keep_alive_s=config.keep_alive_s)
     address = f"127.0.0.1:{await ingress.start()}"
-    conversations = Conversations(config)
+    conversations = Conversations(config, outage_wait_s)
     app = http_app(
         router,
         keys,

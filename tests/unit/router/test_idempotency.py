@@ -198,7 +198,7 @@ async def test_a_claim_is_renewed_while_its_router_lives_and_lapses_afterwards()
             return attempt
 
     async with state_server() as redis, Redis.from_url(redis.url) as raw:
-        dying, other = (Storage(RouterConfig(state_redis=redis.url)) for _ in range(2))
+        dying, other = (Storage(RouterConfig(state_redis=redis.url), outage_wait_s=0) for _ in range(2))
         assert await claim(dying, 0.06)
         (key,) = await raw.keys("*:expiry")
         claimed = await raw.zrange(key, 0, -1, withscores=True)

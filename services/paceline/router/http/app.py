@@ -257,10 +257,9 @@ class _Api:
     async def _read_response(self, request: HttpRequest, caller: Caller) -> AsyncIterator[ParsedRequest]:
         max_token_ids = self.backend.longest_context()
         read_body = partial(self.body_reader.read, request, caller.tenant, max_token_ids, has_media=True)
-        _, parsed = await responses_endpoint(self.conversations).recall_and_parse(
-            read_body, caller, self.unknown_fields
-        )
-        yield parsed
+        endpoint = responses_endpoint(self.conversations)
+        async with endpoint.recall_and_parse(read_body, caller, self.unknown_fields) as (_, parsed):
+            yield parsed
 
     async def refuse(self, routes: UnsupportedRoutes, request: HttpRequest) -> ASGIApp:
         self.authenticate(request)

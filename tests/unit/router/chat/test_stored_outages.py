@@ -20,10 +20,10 @@ from tests.unit.router.chat.test_stores import ADA
 
 
 @asynccontextmanager
-async def two_routers(script):
+async def two_routers(script, **options):
     async with state_server() as redis, scripted_workers(script) as workers:
         settings = workers | {"state_redis": redis.url}
-        async with frontend(settings) as one, frontend(settings) as other:
+        async with frontend(settings, **options) as one, frontend(settings) as other:
             yield redis, one, other
 
 
@@ -41,9 +41,9 @@ async def fill(redis):
 
 
 @pytest.mark.parametrize(("fault", "cause"), [(shut_down, "does not answer"), (fill, "is full")])
-async def test_only_requests_that_need_storing_are_refused_and_before_any_work(fault, cause):
+async def test_a_lasting_fault_refuses_only_requests_that_need_storing_and_before_any_work(fault, cause):
     script = Script("Noon.")
-    async with two_routers(script) as (redis, served, _):
+    async with two_routers(script, outage_wait_s=0.01) as (redis, served, _):
         first = await respond(served)
         await fault(redis)
         script.prompts.clear()
@@ -67,6 +67,25 @@ async def test_only_requests_that_need_storing_are_refused_and_before_any_work(f
             await served.http.delete(url),
         ]
         assert [response.status_code for response in others] == [200 if fault is fill else 503] * 3
+
+
+async def test_requests_that_arrive_during_a_restart_wait_and_are_served():
+    script = Script("Noon.")
+    async with two_routers(script) as (redis, one, other):
+        first, deleted = await respond(one), await respond(one)
+        await shut_down(redis)
+        script.prompts.clear()
+        waiting = asyncio.gather(
+            one.http.post(PATH, json={"input": "Hi"}),
+            one.http.post(PATH, json={"input": "Hi", "previous_response_id": first["id"]}),
+            one.http.post("/v1/chat/completions", json={"messages": ASK}, headers={"idempotency-key": "job"}),
+            other.http.get(f"{PATH}/{first['id']}"),
+            other.http.delete(f"{PATH}/{deleted['id']}"),
+        )
+        assert (await respond(one, input="Without state", store=False))["status"] == "completed"
+        assert all("Without state" in prompt for prompt in script.prompts)
+        await redis.launch()
+        assert [response.status_code for response in await waiting] == [200] * 5
 
 
 async def test_a_long_stream_sends_the_server_as_many_commands_as_a_short_one():
@@ -102,7 +121,7 @@ async def test_a_response_that_ends_during_a_restart_waits_until_other_routers_c
 
 async def test_after_a_longer_outage_the_client_is_warned_and_the_response_is_stored_later():
     async with state_server() as redis:
-        conversations = Conversations(RouterConfig(state_redis=redis.url), ending_wait_s=0.01)
+        conversations = Conversations(RouterConfig(state_redis=redis.url), outage_wait_s=0.01)
         await shut_down(redis)
         response, warnings = {"id": "resp_1", "output": [], "tools": [], "text": {}, "metadata": {}}, Warnings()
         assert not await conversations.keep(ADA, Recalled({"input": "Hi"}), response, warnings)

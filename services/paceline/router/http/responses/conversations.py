@@ -21,13 +21,13 @@ from paceline.router.http.idempotency import answer_name
 from paceline.router.http.responses.former import FormerResponses
 from paceline.router.http.responses.history import Item, locate_items
 from paceline.router.http.storage.packing import Packed, unpack
+from paceline.router.http.storage.redis import OUTAGE_WAIT_S
 from paceline.router.http.storage.service import Retried, Storage
 from paceline.router.http.storage.store import ALL_LINKS, entry_name
 from paceline.router.request_warnings import Warnings
 from paceline.router.tenants.auth import Caller
 from paceline.router.validation import check_count
 
-ENDING_WAIT_S = 30.0  # how long the end of a response waits for its write; a restart of Redis takes less
 _MAX_SHARE = 4  # one conversation may take this fraction of its tenant's limit
 _SHARED_FIELDS = ("output", "input", "tools", "text", "metadata")  # other turns repeat them
 _TYPICAL_COMPRESSION = 4
@@ -55,9 +55,9 @@ class Recalled:
 
 
 class Conversations:
-    def __init__(self, config: RouterConfig, ending_wait_s: float = ENDING_WAIT_S) -> None:
-        self.storage = Storage(config)
-        self._ending_wait_s = ending_wait_s
+    def __init__(self, config: RouterConfig, outage_wait_s: float = OUTAGE_WAIT_S) -> None:
+        self.storage = Storage(config, outage_wait_s)
+        self._outage_wait_s = outage_wait_s
         self._config = config
         self._former = FormerResponses(config)
         self._max_bytes = min(self.storage.tenant_bytes // _MAX_SHARE, MAX_BODY_BYTES_WITH_MEDIA)
@@ -93,7 +93,7 @@ class Conversations:
                 await self.storage.write(self.storage.responses_of(caller.tenant), packed, turns)
 
         writing = Retried(self.storage, write)
-        await writing.wait(self._ending_wait_s)
+        await writing.wait(self._outage_wait_s)
         if packed is not None and packed.num_bytes > self._max_bytes:
             message = f"No later request can refer to this response: the conversation exceeds {self._max_bytes} bytes."
         elif writing.failure:

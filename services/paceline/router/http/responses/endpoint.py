@@ -1,6 +1,7 @@
 """The endpoint of the Responses API, which also recalls and stores conversations."""
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -24,23 +25,27 @@ class ResponsesEndpoint(Endpoint):
     async def read(
         self, read_body: ReadBody, caller: Caller, unknown_fields: UnknownFields
     ) -> tuple[ParsedRequest, MakeOutput]:
-        recalled, parsed = await self.recall_and_parse(read_body, caller, unknown_fields)
-        if not await self.conversations.admit(caller, recalled):
-            return parsed, partial(self._output, recalled.body)
+        async with self.recall_and_parse(read_body, caller, unknown_fields) as (recalled, parsed):
+            if not await self.conversations.admit(caller, recalled):
+                return parsed, partial(self._output, recalled.body)
         return parsed, partial(self._stored_output, caller, recalled)
 
+    @asynccontextmanager
     async def recall_and_parse(
         self, read_body: ReadBody, caller: Caller, unknown_fields: UnknownFields
-    ) -> tuple[Recalled, ParsedRequest]:
+    ) -> AsyncIterator[tuple[Recalled, ParsedRequest]]:
+        """The body stays charged to its memory budget within the block, where it may wait out an outage."""
+
         def parse_if_complete(body: Mapping[str, Any]) -> tuple[Mapping[str, Any], ParsedRequest | None]:
             return body, None if has_references(body) else self.parse(body, unknown_fields)
 
         async with read_body(parse_if_complete) as (body, complete):
             if complete is not None:
-                return Recalled(body), complete
+                yield Recalled(body), complete
+                return
             recalled = await self.conversations.recall(caller, body)
             parse = partial(parse_response, recalled.body, self._field_filter(unknown_fields), recalled.history)
-            return recalled, await offload(caller.tenant, parse)
+            yield recalled, await offload(caller.tenant, parse)
 
     def _stored_output(
         self, caller: Caller, recalled: Recalled, chat: CompletionBuilder, parsed: ParsedRequest

@@ -1,16 +1,20 @@
 """The ``Store`` that routers share. Each operation is one call of ``store.lua``."""
 
+import asyncio
+import time
 from collections.abc import Collection, Mapping, Sequence
 from importlib.resources import files
 from itertools import chain
 from typing import Any
 
-from paceline.common.redis_client.client import RedisClient
+from paceline.common.redis_client.client import Command, RedisClient, RedisFull
 from paceline.common.types.errors import Unavailable
 from paceline.router.http.storage import store
 from paceline.router.http.storage.store import Found, Space, data_of, encode_node, entry_name
 
 MAXMEMORY_SHARE = 0.85  # the rest is left to budgets, rate limits, receipts and the server's buffers
+OUTAGE_WAIT_S = 30.0  # a failover or a restart of Redis takes less
+RETRY_PAUSE_S = 0.25
 _FULL = -1  # a reply
 _MICROSECONDS = 10**6
 _CONSTANTS = {
@@ -29,9 +33,13 @@ _SCRIPT += files(__package__).joinpath("store.lua").read_bytes()
 
 
 class RedisStore:
-    def __init__(self, client: RedisClient, cluster_name: str) -> None:
+    """Calls wait during the first ``outage_wait_s`` of an outage, so a failover fails none. Later ones fail at once."""
+
+    def __init__(self, client: RedisClient, cluster_name: str, outage_wait_s: float = OUTAGE_WAIT_S) -> None:
         self._client = client
         self._cluster_name = cluster_name
+        self._outage_wait_s = outage_wait_s
+        self._failing_since: dict[str, float] = {}  # by hash tag, because a Cluster's shards fail separately
 
     async def read(self, space: Space, names: Sequence[bytes], num_links: int) -> Mapping[bytes, bytes]:
         reply = await self._call("read", space, int(num_links), *names)
@@ -65,7 +73,23 @@ class RedisStore:
         keys = [f"paceline-{space.kind}-v2:{{{tag}}}:{part}".encode() for part in ("nodes", "counts", "expiry")]
         ttl = round(space.ttl_s * _MICROSECONDS)
         command = ("EVAL", _SCRIPT, len(keys), *keys, operation, space.max_bytes, ttl, *arguments)
-        (reply,) = await self._client.execute_or_raise([command])
+        reply = await self._execute(tag, command)
         if reply == _FULL:
             raise Unavailable("the Redis server for responses is full; its operator can raise its maxmemory")
         return reply
+
+    async def _execute(self, tag: str, command: Command) -> Any:
+        """A command that timed out may have taken effect. Repeating it changes nothing more."""
+        while True:
+            try:
+                (reply,) = await self._client.execute_or_raise([command])
+            except RedisFull:
+                raise
+            except Unavailable:
+                failing_since = self._failing_since.setdefault(tag, time.monotonic())
+                if time.monotonic() >= failing_since + self._outage_wait_s:
+                    raise
+                await asyncio.sleep(RETRY_PAUSE_S)
+            else:
+                self._failing_since.pop(tag, None)
+                return reply

@@ -14,7 +14,7 @@ from paceline.common.runtime.threads.offload import INLINE_BYTES, offload
 from paceline.common.types.errors import Overloaded, Unavailable
 from paceline.router.http.storage.memory import MemoryStore
 from paceline.router.http.storage.packing import Packed
-from paceline.router.http.storage.redis import RedisStore
+from paceline.router.http.storage.redis import OUTAGE_WAIT_S, RETRY_PAUSE_S, RedisStore
 from paceline.router.http.storage.store import Space, Store
 from paceline.router.state_server import state_client
 
@@ -22,7 +22,6 @@ log = logging.getLogger(__name__)
 
 REDIS_BUDGET_S = 2.0  # a conversation may have megabytes of images
 RETRY_WINDOW_S = 600.0  # nothing that needs a write is admitted meanwhile, which bounds the number that wait
-RETRY_PAUSE_S = 0.25
 CLOSE_WAIT_S = 2.0
 SWEEP_INTERVAL_S = 60.0
 KEY_TTL_S = 86_400
@@ -33,14 +32,14 @@ _ANSWERS_SHARE = 4  # the answers to a tenant's idempotency keys may take this f
 class Storage:
     """It belongs to one event loop."""
 
-    def __init__(self, config: RouterConfig) -> None:
+    def __init__(self, config: RouterConfig, outage_wait_s: float = OUTAGE_WAIT_S) -> None:
         settings = config.response_store
         self.tenant_bytes = settings.tenant_bytes if settings.memory_bytes else 0
         self.texts: Store  # responses and answers
         self.keys: Store
         if config.state_redis:
             client = state_client(config, "responses", REDIS_BUDGET_S)
-            self.texts = self.keys = RedisStore(client, config.registry.name)
+            self.texts = self.keys = RedisStore(client, config.registry.name, outage_wait_s)
         else:
             self.tenant_bytes = min(settings.tenant_bytes, settings.memory_bytes)
             full = "the router's memory for {} is full; its operator can {}set router.state_redis"
@@ -110,7 +109,7 @@ class Retried:
     """A write that is repeated through an outage. ``failure`` is empty once it has succeeded."""
 
     def __init__(self, storage: Storage, write: Callable[[], Awaitable[object]]) -> None:
-        self.failure = "the store is slow"
+        self.failure = "the store does not answer"
         self._task = storage.start(self._run(write))
 
     async def wait(self, timeout_s: float) -> None:
