@@ -68,7 +68,7 @@ def state_restart(release: Release) -> Bars:
     faults: dict[str, Callable[[Pod], None]] = {"deleted": cluster.delete_pod}
     if cluster.node:
         faults["killed"] = lambda pod: cluster.signal(pod, signal.SIGKILL)
-    outages = []
+    delays_s = []
     with release.clients.running("follow_ups") as load:
         for name, fault in faults.items():
             load.wait_for_more(100)
@@ -77,19 +77,17 @@ def state_restart(release: Release) -> Bars:
             fault(pod)
             ready_at = max(started, cluster.restarted(pod).ready_at)
             time.sleep(1.5 * RECOVERY_S)
-            outages.append((started, ready_at + RECOVERY_S))
-            errors = [record["end"] for record in failures(load.refresh()) if record["end"] > started]
-            down_s, late_s = ready_at - started, max([ready_at, *errors]) - ready_at
-            print(f"{name}: ready in {down_s:.0f} s; {len(errors)} errors, until {late_s:.1f} s later")
+            held = [record for record in load.refresh() if record["start"] < ready_at]
+            delays_s.append(max(ready_at, *(record["end"] for record in held)) - ready_at)
+            print(f"{name}: ready in {ready_at - started:.0f} s; turns waited until {delays_s[-1]:.1f} s later")
         release.roll_out("router")  # the old routers would remember the budget
         wait_for(lambda: _num_follow_ups(load.refresh()) >= NUM_FOLLOW_UPS, "the follow-ups")
     num_after = num_served(release.clients.run("arrivals", key=key, per_s=10, count=budget))
     print(f"budget of {budget} responses: {num_before} before and {num_after} after")
     return _check_conversations(release, load.records) | {
         "the budget survives:": num_before + num_after == budget,
-        f"errors end within {RECOVERY_S} s of its being ready:": all(
-            any(start <= record["end"] <= end for start, end in outages) for record in failures(load.records)
-        ),
+        "no request fails:": not failures(load.records),
+        f"waits end within {RECOVERY_S} s of its being ready:": max(delays_s) <= RECOVERY_S,
     }
 
 
