@@ -89,7 +89,8 @@ async def test_hidden_versions_share_the_targets_tensors_and_are_freed(tmp_path)
         shutil.copytree(base, folder.versions / f"learned-{number}")
 
     def addresses():
-        networks = (each for each in gc.get_objects() if type(each) is HiddenDrafter)
+        # The collector also lists networks that are not initialised.
+        networks = (each for each in gc.get_objects() if type(each) is HiddenDrafter and hasattr(each, "config"))
         own = (each for each in networks if each.config.target_model == target)
         return [(each.embed_tokens.data_ptr(), each.lm_head.data_ptr()) for each in own]
 
