@@ -68,7 +68,7 @@ def state_restart(release: Release) -> Bars:
     faults: dict[str, Callable[[Pod], None]] = {"deleted": cluster.delete_pod}
     if cluster.node:
         faults["killed"] = lambda pod: cluster.signal(pod, signal.SIGKILL)
-    delays_s = []
+    outages = []
     with release.clients.running("follow_ups") as load:
         for name, fault in faults.items():
             load.wait_for_more(100)
@@ -77,11 +77,14 @@ def state_restart(release: Release) -> Bars:
             fault(pod)
             ready_at = max(started, cluster.restarted(pod).ready_at)
             time.sleep(1.5 * RECOVERY_S)
-            held = [record for record in load.refresh() if record["start"] < ready_at]
-            delays_s.append(max(ready_at, *(record["end"] for record in held)) - ready_at)
-            print(f"{name}: ready in {ready_at - started:.0f} s; turns waited until {delays_s[-1]:.1f} s later")
+            outages.append((name, started, ready_at))
         release.roll_out("router")  # the old routers would remember the budget
         wait_for(lambda: _num_follow_ups(load.refresh()) >= NUM_FOLLOW_UPS, "the follow-ups")
+    delays_s = []
+    for name, started, ready_at in outages:  # only now, because a turn is recorded when it ends
+        ends = [record["end"] for record in load.records if record["start"] < ready_at]
+        delays_s.append(max([ready_at, *ends]) - ready_at)
+        print(f"{name}: ready in {ready_at - started:.0f} s; turns waited until {delays_s[-1]:.1f} s later")
     num_after = num_served(release.clients.run("arrivals", key=key, per_s=10, count=budget))
     print(f"budget of {budget} responses: {num_before} before and {num_after} after")
     return _check_conversations(release, load.records) | {
