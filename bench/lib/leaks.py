@@ -25,7 +25,7 @@ PROMPT = "what does a full house do? "
 async def check_for_leaks(num_requests: int) -> str:
     """Send requests to an in-process cluster whose KV cache is too small for them, cancel some, and return a summary.
 
-    Raises AssertionError if a KV page, session, task or file descriptor leaks, or if nothing was preempted.
+    Raises AssertionError if a KV page, session, task or file descriptor leaks, and TimeoutError without a preemption.
     """
     target = VerifierConfig(engine=TargetEngineConfig(model=TARGET, kv_tokens=KV_TOKENS))
     async with small_cluster(target, DRAFT_MODEL) as (http, client):
@@ -43,7 +43,7 @@ async def check_for_leaks(num_requests: int) -> str:
 
 
 async def _compete_for_kv_cache(http: httpx.AsyncClient, client: AsyncClient) -> bool:
-    """Short requests are rarely preempted. One of two that each need every page is, unless they miss each other."""
+    """Run two requests that each need the whole KV cache. One of them is preempted if they overlap in time."""
     await asyncio.gather(_fill_kv_cache(client), _fill_kv_cache(client))
     return await _count_preemptions(http) > 0
 

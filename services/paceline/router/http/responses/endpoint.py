@@ -34,7 +34,7 @@ class ResponsesEndpoint(Endpoint):
     async def recall_and_parse(
         self, read_body: ReadBody, caller: Caller, unknown_fields: UnknownFields
     ) -> AsyncIterator[tuple[Recalled, ParsedRequest]]:
-        """The body stays charged to its memory budget within the block, where it may wait out an outage."""
+        """Holds the body's memory reservation until exit, which bounds the memory of requests that wait for Redis."""
 
         def parse_if_complete(body: Mapping[str, Any]) -> tuple[Mapping[str, Any], ParsedRequest | None]:
             return body, None if has_references(body) else self.parse(body, unknown_fields)

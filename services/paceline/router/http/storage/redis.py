@@ -33,7 +33,7 @@ _SCRIPT += files(__package__).joinpath("store.lua").read_bytes()
 
 
 class RedisStore:
-    """Calls wait during the first ``outage_wait_s`` of an outage, so a failover fails none. Later ones fail at once."""
+    """Retries calls for the first ``outage_wait_s`` of a Redis outage, to survive a failover, and then fails fast."""
 
     def __init__(self, client: RedisClient, cluster_name: str, outage_wait_s: float = OUTAGE_WAIT_S) -> None:
         self._client = client
@@ -79,7 +79,7 @@ class RedisStore:
         return reply
 
     async def _execute(self, tag: str, command: Command) -> Any:
-        """A command that timed out may have taken effect. Repeating it changes nothing more."""
+        """Retrying is safe because every operation is idempotent, though its reply may differ the second time."""
         while True:
             try:
                 (reply,) = await self._client.execute_or_raise([command])
