@@ -16,6 +16,7 @@ from paceline.local.spec import SHIPPED
 
 from tests.deploy import helm
 from tests.deploy.helm import Object, ToolError, named
+from tests.support.waiting import PATIENCE_S
 from tests.unit.evaluation.advisor.emit_kit import (
     AWKWARD,
     CHECKPOINTS,
@@ -101,7 +102,7 @@ def llama_server(text: str, *more: str, folder: Path) -> subprocess.CompletedPro
     if executable is None:
         pytest.skip("llama.cpp is not installed; `make parsers` installs it")
     command = [executable, *arguments, *more]
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
 
 
 @pytest.mark.parametrize("method", [None, "ngram", "model", "self"])

@@ -9,6 +9,7 @@ from tests.acceptance.hostile.cluster import HealthMonitor, describe_workers, en
 from tests.acceptance.hostile.mix import hostile_request
 from tests.acceptance.hostile.sender import RequestResult, Sender, describe_failures
 from tests.e2e.hosting import HostedCluster
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.model]
 
@@ -24,10 +25,10 @@ async def test_hostile_requests_crash_no_process_and_affect_no_other_request(dem
     replicas = {f"replica {pid}": pid for pid in await demo_cluster.statuses()}
     monitor = HealthMonitor(demo_cluster.cluster.log_dir, workers | replicas)
     outcomes: list[RequestResult] = []
-    async with canaries(endpoints) as canary_sender:
+    async with canaries(endpoints, PATIENCE_S) as canary_sender:
         done = asyncio.Event()
         canary_task = asyncio.create_task(canary_sender.repeat_until(done.is_set))
-        async with Sender(endpoints) as sender:
+        async with Sender(endpoints, PATIENCE_S) as sender:
             await sender.send_all(
                 ((index, hostile_request(SEED, index, worker_info)) for index in range(REQUESTS)), outcomes
             )

@@ -28,6 +28,7 @@ from tests.models.engine_tiny import COMMON, tiny_model
 from tests.models.gguf_kit import write_gguf
 from tests.models.test_engine_formats import compute_logits
 from tests.models.test_engine_gguf_blocks import relative_error
+from tests.support.waiting import PATIENCE_S
 
 _SIZES = {**COMMON, "hidden_size": 64, "intermediate_size": 64}
 _YARN = {
@@ -157,7 +158,7 @@ def test_wrong_tensors_are_refused_before_indexing(change, message, llama, path)
 def test_up_refuses_an_unsupported_file_without_slow_imports(llama, path):
     write_gguf(path, llama, "internlm2")
     command = [sys.executable, "-X", "importtime", "-m", "paceline.cli.main", "up", "--model", str(path)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=PATIENCE_S)
     assert done.returncode
     assert "general.architecture" in done.stderr
     assert "indexing model.gguf" not in done.stderr

@@ -79,13 +79,13 @@ class Canaries:
 
 
 @asynccontextmanager
-async def canaries(endpoints: ClusterEndpoints) -> AsyncIterator[Canaries]:
+async def canaries(endpoints: ClusterEndpoints, deadline_s: float = DEADLINE_S) -> AsyncIterator[Canaries]:
     """Yield canaries that have recorded their baseline."""
     (http_address,) = endpoints.addresses[Endpoint.HTTP]
     (grpc_address,) = endpoints.addresses[Endpoint.GRPC]
     async with (
-        httpx.AsyncClient(base_url=f"http://{http_address}", timeout=DEADLINE_S, trust_env=False) as http_client,
-        AsyncClient(grpc_address, timeout=DEADLINE_S) as sdk_client,
+        httpx.AsyncClient(base_url=f"http://{http_address}", timeout=deadline_s, trust_env=False) as http_client,
+        AsyncClient(grpc_address, timeout=deadline_s) as sdk_client,
     ):
         sender = Canaries(http_client, sdk_client)
         await sender.record_baseline()

@@ -25,7 +25,7 @@ from tests.acceptance.hostile.payloads import (
 )
 
 DEADLINE_S = 60.0
-"""Every request must end within this time, however malformed it is."""
+"""The benchmark's limit: every request must end within this time, however malformed it is."""
 HANG = "did not end within the deadline"
 _RESPONSE_WAIT_S = 0.5  # the wait for responses before a request stream is closed; some rounds rightly get none
 _MAX_MESSAGES = 64  # the client disconnects after this many, since a mutation may have removed the token limit
@@ -72,8 +72,9 @@ def describe_failures(results: Iterable[RequestResult], request_at: Callable[[in
 class Sender:
     """Sends requests to one cluster. Leaving ``async with`` waits until all of them have ended."""
 
-    def __init__(self, endpoints: ClusterEndpoints) -> None:
+    def __init__(self, endpoints: ClusterEndpoints, deadline_s: float = DEADLINE_S) -> None:
         self._endpoints = endpoints
+        self._deadline_s = deadline_s
         self._channels: dict[tuple[str, bool], grpc.aio.Channel] = {}
         self._exit_stack = AsyncExitStack()
         self._slots = asyncio.Semaphore(_MAX_IN_FLIGHT)
@@ -118,7 +119,7 @@ class Sender:
         addresses = self._endpoints.addresses[request.endpoint]
         address = addresses[index % len(addresses)]
         try:
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(self._deadline_s):
                 if isinstance(request, RawRequest):
                     status, failure = await _send_raw(address, request)
                 else:
@@ -142,7 +143,7 @@ class Sender:
         statuses = []
         failures = []
         for call in request.calls:
-            code, details = await _make_call(self._channels[key], call)
+            code, details = await _make_call(self._channels[key], call, self._deadline_s)
             if details == _WRITE_RACE:
                 statuses.append("ended early")
                 continue
@@ -156,13 +157,13 @@ class Sender:
         return ", ".join(statuses), "; ".join(failures)
 
 
-async def _make_call(channel: grpc.aio.Channel, call: GrpcCall) -> tuple[grpc.StatusCode, str]:
+async def _make_call(channel: grpc.aio.Channel, call: GrpcCall, deadline_s: float) -> tuple[grpc.StatusCode, str]:
     """Make a call and read until it ends or the client disconnects. Return its status code and details."""
     received = asyncio.Semaphore(0)
     method: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(call.method)
     # Passing empty metadata would replace the channel's.
     extra: dict[str, Any] = {"metadata": grpc.aio.Metadata(*call.metadata)} if call.metadata else {}
-    rpc = method(_request_stream(call, received), timeout=call.timeout_s or DEADLINE_S, **extra)
+    rpc = method(_request_stream(call, received), timeout=call.timeout_s or deadline_s, **extra)
     max_messages = {AfterSend.DISCONNECT: 0, AfterSend.DISCONNECT_MID_RESPONSE: 1}.get(call.after_send, _MAX_MESSAGES)
     with contextlib.suppress(grpc.aio.AioRpcError):
         for _ in range(max_messages):

@@ -11,6 +11,7 @@ from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.loader import cache_folder
 
 from tests.models.engine_tiny import greedy_slice, plan, random_tokens
+from tests.support.waiting import PATIENCE_S
 from tests.unit.engine.test_weight_cache import save_model
 
 KILLED_BUILD = """
@@ -31,7 +32,7 @@ def test_the_remains_of_a_killed_conversion_are_removed(tmp_path):
         return staging / "out"
 
     for name in ("model", "model-2"):
-        killed = subprocess.run([sys.executable, "-c", KILLED_BUILD, tmp_path / name], check=False, timeout=120)
+        killed = subprocess.run([sys.executable, "-c", KILLED_BUILD, tmp_path / name], check=False, timeout=PATIENCE_S)
         assert killed.returncode == -signal.SIGKILL
     assert list(cache_folder.ensure_built(tmp_path / "model", build, pytest.fail).iterdir()) == []
     assert [path.parent.name.split(".")[1] for path in tmp_path.glob("*/half")] == ["model-2"]
