@@ -7,6 +7,7 @@ import pytest
 from paceline.common.config.router import RouterConfig
 from paceline.common.types.errors import NotFound, Unavailable
 from paceline.router.http.responses.conversations import Conversations, Recalled
+from paceline.router.http.storage.redis import Outages
 from paceline.router.request_warnings import Warnings
 from redis.asyncio import Redis
 from redis.exceptions import ConnectionError as RedisConnectionError
@@ -86,6 +87,17 @@ async def test_requests_that_arrive_during_a_restart_wait_and_are_served():
         assert all("Without state" in prompt for prompt in script.prompts)
         await redis.launch()
         assert [response.status_code for response in await waiting] == [200] * 5
+
+
+def test_an_outage_ends_with_a_success_or_with_a_long_time_without_calls():
+    outages = Outages()
+    assert outages.record_failure("a", called_at=0, now=1) == 0
+    assert outages.record_failure("a", called_at=2, now=101) == 100  # a slow failure is no gap
+    assert outages.record_failure("b", called_at=102, now=103) == 0
+    assert outages.record_failure("a", called_at=110, now=111) == 110
+    assert outages.record_failure("a", called_at=500, now=501) == 0
+    outages.record_success("a")
+    assert outages.record_failure("a", called_at=502, now=503) == 0
 
 
 async def test_a_long_stream_sends_the_server_as_many_commands_as_a_short_one():

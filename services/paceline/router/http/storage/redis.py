@@ -32,6 +32,24 @@ _SCRIPT = "".join(f"local {name} = {value}; " for name, value in _CONSTANTS.item
 _SCRIPT += files(__package__).joinpath("store.lua").read_bytes()
 
 
+class Outages:
+    """Tracks the current outage of each hash tag, because a Cluster's shards fail separately."""
+
+    def __init__(self) -> None:
+        self._first_and_last_failure: dict[str, tuple[float, float]] = {}
+
+    def record_failure(self, tag: str, called_at: float, now: float) -> float:
+        """Return how long the outage has lasted."""
+        first, last = self._first_and_last_failure.get(tag, (now, now))
+        if called_at - last > OUTAGE_WAIT_S:  # Redis may have recovered while nothing called it
+            first = now
+        self._first_and_last_failure[tag] = first, now
+        return now - first
+
+    def record_success(self, tag: str) -> None:
+        self._first_and_last_failure.pop(tag, None)
+
+
 class RedisStore:
     """Retries calls for the first ``outage_wait_s`` of a Redis outage, to survive a failover, and then fails fast."""
 
@@ -39,7 +57,7 @@ class RedisStore:
         self._client = client
         self._cluster_name = cluster_name
         self._outage_wait_s = outage_wait_s
-        self._failing_since: dict[str, float] = {}  # by hash tag, because a Cluster's shards fail separately
+        self._outages = Outages()
 
     async def read(self, space: Space, names: Sequence[bytes], num_links: int) -> Mapping[bytes, bytes]:
         reply = await self._call("read", space, int(num_links), *names)
@@ -81,15 +99,15 @@ class RedisStore:
     async def _execute(self, tag: str, command: Command) -> Any:
         """Retrying is safe because every operation is idempotent, though its reply may differ the second time."""
         while True:
+            called_at = time.monotonic()
             try:
                 (reply,) = await self._client.execute_or_raise([command])
             except RedisFull:
                 raise
             except Unavailable:
-                failing_since = self._failing_since.setdefault(tag, time.monotonic())
-                if time.monotonic() >= failing_since + self._outage_wait_s:
+                if self._outages.record_failure(tag, called_at, time.monotonic()) >= self._outage_wait_s:
                     raise
                 await asyncio.sleep(RETRY_PAUSE_S)
             else:
-                self._failing_since.pop(tag, None)
+                self._outages.record_success(tag)
                 return reply
