@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 from paceline.common.runtime.machine.resources import available_cpus
 from paceline.common.types.workers import AUTO
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 from paceline.local.cluster import ClusterSpec, LocalCluster
 
 from bench.lib import stats
@@ -51,7 +51,7 @@ class Case:
 CASES = {
     "8bit": Case(8),
     "4bit": Case(4),
-    "demo": Case(16, reads_documents=False, model=resolver.DEMO, length_factor=4),
+    "demo": Case(16, reads_documents=False, model=names.DEMO, length_factor=4),
     "16bit": Case(16),
 }
 

@@ -20,7 +20,7 @@ from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.training.blocks import SampleBlocks, forward
 from paceline.training.samples import anchor_positions
 from torch import Tensor
@@ -118,7 +118,7 @@ def _reference_outputs(config: HiddenConfig, folder: Path, sample: Sample, block
 def main() -> int:
     options = base_parser(__doc__)
     options.add_argument("--drafter", type=Path, help="folder of a trained drafter to compare")
-    options.add_argument("--model", default=resolver.DEMO, help="target model of --drafter (default: %(default)s)")
+    options.add_argument("--model", default=names.DEMO, help="target model of --drafter (default: %(default)s)")
     with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as scratch:
         drafters: dict[str, HiddenDrafter | EagleDrafter]
         if arguments.drafter:

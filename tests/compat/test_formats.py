@@ -16,7 +16,7 @@ from paceline.cache.targets.folder import load_spec
 from paceline.common.files import completions
 from paceline.common.types.errors import InvalidRequest, Unauthenticated
 from paceline.drafters.hidden import checkpoint, legacy_demo
-from paceline.engine.loader import cache_folder, resolver
+from paceline.engine.loader import cache_folder, names, resolver
 from paceline.router.audit.chain import list_log_files, read_log_lines
 from paceline.router.audit.reading import find_responses
 from paceline.router.audit.records import hash_tokens
@@ -138,7 +138,7 @@ def test_errors_name_the_old_demo_folder_if_it_exists(capsys):
 def test_only_the_old_demo_gets_that_hint():
     assert legacy_demo.hint("renamed", legacy_demo.FINGERPRINT, resolver.resolve("target"))
     assert not legacy_demo.hint("other", "f" * 64, resolver.resolve("demo"))
-    assert not legacy_demo.hint(resolver.DEMO_MODEL_ID, "f" * 64, resolver.resolve("demo@layers=2"))
+    assert not legacy_demo.hint(names.DEMO_MODEL_ID, "f" * 64, resolver.resolve("demo@layers=2"))
 
 
 def test_segments():

@@ -13,7 +13,7 @@ from paceline.common.config.learner import LearnerConfig
 from paceline.drafters.versions.folder import LearningFolder, checksum
 from paceline.engine import numerics
 from paceline.engine.fake.engine import FakeEngine, parse_options
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.local.adapted_drafts import find_adapted
 from paceline.training.learner.cycle import run_cycle
 from paceline.training.learner.loop import Learner
@@ -81,7 +81,7 @@ def test_an_interrupted_run_resumes_with_its_answers_and_its_trained_weights():
 def test_an_interrupted_run_from_the_released_general_draft_resumes_although_that_draft_has_new_weights():
     (answers,) = Path("cache/adapted").glob("*/answers-*.jsonl")
     stored = Workspace(answers.parent)
-    general = resolver.LocalModel(Path("target"), "general", adapter=resolver.GENERAL_ADAPTER)
+    general = resolver.LocalModel(Path("target"), "general", adapter=names.GENERAL_ADAPTER)
     released_key = json.loads((stored.run / "run.json").read_text())["key"]
     assert released_key not in run_keys(answers, general, 1000)
 
@@ -94,7 +94,7 @@ def test_an_interrupted_run_from_the_released_general_draft_resumes_although_tha
 
 @pytest.mark.parametrize("missing", ["config.json", "model.safetensors"])
 def test_a_damaged_copy_of_the_released_general_draft_does_not_prevent_a_new_run(missing):
-    general = resolver.LocalModel(Path("target"), "general", adapter=resolver.GENERAL_ADAPTER)
+    general = resolver.LocalModel(Path("target"), "general", adapter=names.GENERAL_ADAPTER)
     without_copy = run_keys(Path("answers.jsonl"), general, 20)
     shutil.copytree("draft", RELEASED_GENERAL_DRAFT, ignore=shutil.ignore_patterns(missing))
     assert run_keys(Path("answers.jsonl"), general, 20) == without_copy

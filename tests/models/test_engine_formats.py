@@ -15,10 +15,11 @@ from paceline.common.types.errors import InvalidRequest
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.convert import convert_gguf, main
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.checkpoint import model_files
 from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.loader.gguf.checks import check_header
+from paceline.engine.loader.gguf.files import gguf_shards
 from paceline.engine.loader.gguf.reader import read_gguf
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import TextCodec
@@ -99,15 +100,15 @@ def test_sharded_gguf_loads_only_with_all_shards_in_order(llama: Any, tmp_path: 
     write_gguf(tmp_path / "tiny.gguf", llama, "llama", split=5)
     files = sorted(tmp_path.iterdir())
     assert len(files) > 2
-    assert resolver.parse(str(files[0])).model_id == "tiny"
+    assert names.parse(str(files[0])).model_id == "tiny"
     for shard in (files[0], files[2]):
-        assert resolver.gguf_shards(shard) == files
+        assert gguf_shards(shard) == files
     loaded = read_gguf(files, tmp_path)
     torch.testing.assert_close(compute_logits(loaded), compute_logits(llama), atol=1e-4, rtol=0)
     (tmp_path / "elsewhere").mkdir()
     link = tmp_path / "elsewhere" / "model.gguf"
     link.symlink_to(files[0])
-    assert resolver.gguf_shards(link) == files
+    assert gguf_shards(link) == files
     for shards in (files[:1], files[:2], [files[1], files[0], *files[2:]]):
         with pytest.raises(InvalidRequest, match=r"split\.count"):
             read_gguf(shards, tmp_path)

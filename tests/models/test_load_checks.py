@@ -10,7 +10,8 @@ from paceline.engine.layers.matrix import StoredMatrix
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.loader.gguf.tokenizer import write_gguf_tokenizer
-from paceline.engine.loader.resolver import GENERAL, LocalModel, resolve
+from paceline.engine.loader.names import GENERAL
+from paceline.engine.loader.resolver import LocalModel, resolve
 from paceline.engine.models import llama
 from paceline.engine.models.layer_sample import representatives
 from paceline.engine.prepare import TorchOptions

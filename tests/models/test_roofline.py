@@ -6,7 +6,7 @@ import pytest
 import torch
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.roofline import DEMO_SHAPES, ROW_COUNTS, PeakRates, measure
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 
 from tests.models.engine_tiny import variant_kernels
 from tests.support.waiting import until_blocking
@@ -43,7 +43,7 @@ def test_wider_registers_have_a_higher_peak() -> None:
 
 @pytest.mark.model
 def test_shapes_match_the_demo_model() -> None:
-    config = json.loads((resolver.fetch(resolver.DEMO) / "config.json").read_text())
+    config = json.loads((resolver.fetch(names.DEMO) / "config.json").read_text())
     width, inner, heads = config["hidden_size"], config["intermediate_size"], config["num_attention_heads"]
     keys = config["num_key_value_heads"] * width // heads
     layer = ((width + 2 * keys, width), (width, width), (2 * inner, width), (width, inner))

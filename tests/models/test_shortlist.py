@@ -12,7 +12,7 @@ from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.interface import MAX_RUNNERS_UP, DraftSequence
 from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.layers.matrix import Matrix
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.sampling.logits_processors import LogitsProcessor
 from paceline.engine.sampling.sampler import Row, sample
 
@@ -125,13 +125,13 @@ def test_expanded_blocks_equal_torchs(name):
 
 @pytest.fixture(scope="module")
 def demo():
-    return load_engine(EngineSpec(resolver.DEMO, weights="int8", kv_tokens=2048))
+    return load_engine(EngineSpec(names.DEMO, weights="int8", kv_tokens=2048))
 
 
 @pytest.mark.model
 @pytest.mark.parametrize("openings", [ENGLISH, OTHER_LANGUAGES], ids=["English", "other languages"])
 def test_a_real_model_keeps_its_choices(demo, openings):
-    heads, states = HeadPair(resolver.fetch(resolver.DEMO)), continuation_states(demo, openings, 48).flatten(0, 1)
+    heads, states = HeadPair(resolver.fetch(names.DEMO)), continuation_states(demo, openings, 48).flatten(0, 1)
     assert heads.shortlisted(states[:1], ()).logits.isinf().any()
     shares = [heads.agreement(states, rows_of(params, len(states))) for params in CASES.values()]
     assert sum(shares) / len(shares) >= 0.99, shares

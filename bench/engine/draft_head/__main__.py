@@ -9,7 +9,7 @@ Bars: a draft token takes at most 0.08 of a plain step, and at least 99 % of the
 import sys
 
 from paceline.engine.assembly import EngineSpec, load_engine
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 
 from bench.engine.draft_head.agreement import CASES, HeadPair, rows_of
 from bench.engine.draft_head.cost import HeadAndTarget
@@ -23,7 +23,7 @@ from bench.lib.report import benchmark_run
 
 MAX_COST = 0.08
 MIN_AGREEMENT_PERCENT = 99
-_MODELS = ("HuggingFaceTB/SmolLM3-3B", OLMO_2_1B, resolver.DEMO)
+_MODELS = ("HuggingFaceTB/SmolLM3-3B", OLMO_2_1B, names.DEMO)
 
 
 def _cost(repeats: int) -> list[bool]:
@@ -53,7 +53,7 @@ def _agreement(model: str, num_tokens: int) -> list[bool]:
 
 def main() -> int:
     options = base_parser(__doc__)
-    models = SampleSize(_MODELS, (resolver.DEMO,))
+    models = SampleSize(_MODELS, (names.DEMO,))
     options.add_argument("--models", nargs="*", default=models, help="whose choices to compare (default: %(default)s)")
     options.add_argument("--max-tokens", type=int, default=96, help="of each text (default: 96)")
     options.add_argument("--repeats", type=int, default=SampleSize(40, 5), help="timed rounds (default: %(default)s)")

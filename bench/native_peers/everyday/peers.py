@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from paceline.common.runtime.machine.resources import available_cpus
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 
 from bench.everyday.options import BF16, Q4_K_M, gguf_file
 from bench.lib import machine
@@ -42,7 +42,7 @@ def _llama_cpp(arguments: Namespace, weights: str) -> ChatPeer:
 def _ik_llama_cpp(arguments: Namespace, weights: str) -> ChatPeer:
     sizes = ("--spec-ngram-size-n", _LOOKUP_TOKENS, "--spec-ngram-size-m", _LOOKUP_TOKENS)
     drafters: dict[str, Sequence[str]] = {"n-gram lookup": ("--spec-type", "ngram-simple", *sizes)}
-    draft = ("--model-draft", converted(resolver.DEMO, "Q8_0"), "--threads-draft", str(len(available_cpus())))
+    draft = ("--model-draft", converted(names.DEMO, "Q8_0"), "--threads-draft", str(len(available_cpus())))
     for length, probability in _IK_DRAFTS:
         limits = ("--draft-max", str(length), "--draft-p-min", str(probability))
         drafters[f"135M draft of {length} tokens above p = {probability:g}"] = (*draft, *limits)

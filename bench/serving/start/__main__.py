@@ -20,7 +20,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.checkpoint.model_files import weight_files
 from paceline.engine.loader.footprint import file_bytes
 
@@ -81,7 +81,7 @@ def report_sizes(side: Installation, model: resolver.LocalModel, later: Sequence
     if model.layers is None:
         beyond_mb = verifier_mb - weight_bytes(model.folder) / 1e6
         met.append(stats.at_most("MB of an idle verifier beyond its weights", beyond_mb, MAX_BEYOND_WEIGHTS_MB))
-    if model.model_id == resolver.DEMO_MODEL_ID:
+    if model.model_id == names.DEMO_MODEL_ID:
         met.append(stats.at_most("resident MB of an idle verifier", verifier_mb, MAX_DEMO_VERIFIER_MB))
     return met
 
@@ -103,7 +103,7 @@ def start_large_file(side: Installation, small_s_per_gb: float) -> list[bool]:
 
 def run(arguments: argparse.Namespace) -> bool:
     """A quick run uses the demo model by default."""
-    name = arguments.model or (resolver.DEMO if arguments.quick else converted("HuggingFaceTB/SmolLM3-3B", "Q4_K_M"))
+    name = arguments.model or (names.DEMO if arguments.quick else converted("HuggingFaceTB/SmolLM3-3B", "Q4_K_M"))
     model = resolver.resolve(name)
     options = ["--model", name, *(["--draft-model", arguments.draft_model] if arguments.draft_model else [])]
     with installation(ROOT) as side:

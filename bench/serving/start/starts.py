@@ -15,6 +15,7 @@ from pathlib import Path
 
 import psutil
 from paceline.engine.loader import cache_folder, resolver
+from paceline.engine.loader.names import DEMO
 from paceline.engine.loader.storage import cached_models, packed_file
 from paceline_client import Client
 
@@ -58,7 +59,7 @@ class Installation:
         self._home.chmod(0o755)  # or the kernels would be refused
         for kernels in cache_folder.cache_root().glob("kernels-*"):
             (self._home / kernels.name).symlink_to(kernels.absolute())
-        demo = resolver.fetch(resolver.DEMO)
+        demo = resolver.fetch(DEMO)
         (self._home / "models" / demo.name).symlink_to(demo.absolute())
 
     def packed_weights(self) -> list[Path]:

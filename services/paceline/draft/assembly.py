@@ -36,6 +36,7 @@ from paceline.drafters.selection import (
 )
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
+from paceline.engine.loader.names import is_fake, parse
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text import codec as text
 from paceline.v1 import common_pb2 as common
@@ -256,7 +257,7 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
 
 
 def _target_tokenizer(target: str, progress: Progress) -> dict[str, bytes]:
-    if resolver.is_fake(target):
+    if is_fake(target):
         return fake_tokenizer_files()
     try:
         return tokenizer_files(resolver.tokenizer_folder(target, progress))
@@ -317,7 +318,7 @@ def _build_mtp(config: DraftConfig, progress: Progress) -> OfferedDrafter:
     may_quantise = config.auto_weights and not model.is_block_quantised
     weights = default_draft_weights(device.type, settings.dtype) if may_quantise else ""
     options = TorchOptions(settings.context_tokens, device=settings.device, weights=weights)
-    model_id = f"{resolver.parse(settings.target).model_id if settings.target else model.model_id}-{mtp.MTP}"
+    model_id = f"{parse(settings.target).model_id if settings.target else model.model_id}-{mtp.MTP}"
     loaded = load_head(folder, model_id, dtype, options)
     progress(f"drafter {mtp.MTP}: the head in {folder}, up to {head.draft_tokens} tokens, backend {loaded.backend}")
     return _offer_hidden(loaded, config, loaded.drafter.projector, head.vocab_size, head.max_position_embeddings)

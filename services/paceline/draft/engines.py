@@ -19,7 +19,7 @@ from paceline.drafters.selection import draft_weights
 from paceline.drafters.versions.draft_model import tunable_draft_model
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import PagedEngine
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.tokenizer import served_files
 from paceline.vllm_adapter import environment, release
 
@@ -87,7 +87,7 @@ def _load_vllm(
         release.require_supported(release.installed_release())
     except InvalidRequest as error:
         raise Unsupported("engine.name", got=VLLM, hint=error.reason) from error
-    if resolver.is_fake(config.model) or resolver.parse(config.model).layers is not None:
+    if names.is_fake(config.model) or names.parse(config.model).layers is not None:
         raise Unsupported("engine.model", got=config.model, hint="vLLM cannot drop layers or run fake models")
     model = resolver.expanded(resolver.resolve(config.model, progress), progress)
     progress(f"loading {model.model_id} from {model.folder} with vLLM")

@@ -17,7 +17,7 @@ from paceline.common.config.draft import DraftEngineConfig
 from paceline.common.runtime.programs.interpreter import module_command
 from paceline.common.types.errors import Unavailable
 from paceline.draft.engine_thread import LOAD_LIMIT_S
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.storage import reference_files
 
 MODEL = "model"
@@ -29,7 +29,7 @@ _PREFIX = "paceline-version-"
 async def merged_copy(engine: DraftEngineConfig, draft: resolver.LocalModel, adapter: Path) -> AsyncIterator[str]:
     """Yield the copy's model name. Raises Unavailable, TimeoutError or OSError."""
     folder = Path(tempfile.mkdtemp(prefix=_PREFIX))  # which only its owner can read
-    name = f"{folder / MODEL}{resolver.ModelName(MODEL, draft.layers).suffix}"
+    name = f"{folder / MODEL}{names.ModelName(MODEL, draft.layers).suffix}"
     with _locked(folder):
         try:
             await _merge(draft.base or draft, adapter, folder, engine.model_copy(update={"model": name}))

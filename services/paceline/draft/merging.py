@@ -13,7 +13,7 @@ from paceline.common.files.atomic import write_atomically
 from paceline.common.runtime.programs.process import follow_parent
 from paceline.draft.merged_copy import FINGERPRINT, MODEL
 from paceline.engine.checks import reference
-from paceline.engine.loader import resolver, subprocesses
+from paceline.engine.loader import names, subprocesses
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.merge import merge_adapter
 from paceline.engine.models import llama
@@ -21,7 +21,7 @@ from paceline.engine.models import llama
 
 def prepare(base: Path, adapter: Path, folder: Path, engine: DraftEngineConfig) -> None:
     """Also do the slow part of the native engine's first load: running the model with transformers."""
-    model, layers = folder / MODEL, resolver.parse(engine.model).layers
+    model, layers = folder / MODEL, names.parse(engine.model).layers
     merge_adapter(base, adapter, model)
     write_atomically(folder / FINGERPRINT, fingerprint(model, layers).encode())
     if not engine.tries_vllm and llama.config_of(model) is not None:

@@ -8,7 +8,7 @@ from paceline.common.config.draft import DraftConfig
 from paceline.common.types.errors import InvalidRequest, reason_of
 from paceline.common.types.workers import AUTO
 from paceline.drafters.hidden.mtp.config import MTP, has_head
-from paceline.engine.loader import resolver
+from paceline.engine.loader.names import is_fake
 
 LOOKUPS = ("ngram", "continuation")  # drafters that need no model
 CPU_WINDOW_TOKENS = 1024
@@ -60,7 +60,7 @@ def draft_weights(config: DraftConfig) -> str:
     engine = config.engine
     if engine is None:
         return ""
-    if engine.weights or not config.auto_weights or resolver.is_fake(engine.model):
+    if engine.weights or not config.auto_weights or is_fake(engine.model):
         return engine.weights
     return default_draft_weights(engine.device, engine.dtype)
 

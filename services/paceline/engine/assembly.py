@@ -22,7 +22,7 @@ from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.kv_cache.sizes import PAGE, count_pages
 from paceline.engine.layers.projection import Projector
 from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.overrides import NO_OVERRIDES, Overrides
 from paceline.engine.loader.tokenizer import served_files, template_beside, with_overrides
@@ -178,7 +178,7 @@ def _load_torch(
         numerics=spec.numerics,
         context_length=spec.context_length,
     )
-    model_id = spec.model_id or resolver.quantised_model_id(local.model_id, spec.weights)
+    model_id = spec.model_id or names.quantised_model_id(local.model_id, spec.weights)
     loader = ModelLoader(local, model_id, _DTYPES[spec.dtype], options, spec.weight_cache_bytes, report)
     with interleaved_memory():
         engine, quality = loader.load(projectors)

@@ -18,7 +18,7 @@ from transformers import AutoTokenizer
 
 from paceline.engine.checks import reference
 from paceline.engine.layers.block_formats import GGUF_FORMATS
-from paceline.engine.loader import resolver, subprocesses
+from paceline.engine.loader import subprocesses
 from paceline.engine.loader.checkpoint.model_files import (
     CONFIG,
     EARLIER_BLOCK_TYPES,
@@ -30,6 +30,7 @@ from paceline.engine.loader.checkpoint.model_files import (
 from paceline.engine.loader.checkpoint.model_types import OWN_MODEL_TYPES
 from paceline.engine.loader.checkpoint.weights import as_invalid_request, load_pickled
 from paceline.engine.loader.gguf.blocks import GgufModel
+from paceline.engine.loader.gguf.files import gguf_shards
 from paceline.engine.loader.gguf.header import read_header
 from paceline.engine.loader.gguf.ollama import translate
 from paceline.engine.loader.gguf.origin import naming_an_equivalent
@@ -50,7 +51,7 @@ def _convert_gguf_weights(source: Path, target: Path, *, expand: bool, kept_type
     With ``expand``, it gets a safetensors copy, in which only tensors of the ``kept_types`` stay quantised. Otherwise
     it links to the file's tensors. GPT-2 is always expanded, because its matrices are transposed.
     """
-    shards = resolver.gguf_shards(source)
+    shards = gguf_shards(source)
     stored = read_header(shards)
     header = translate(stored)
     with as_invalid_request(source):

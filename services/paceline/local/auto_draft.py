@@ -11,7 +11,7 @@ from paceline.common.types.workers import AUTO
 from paceline.drafters.hidden.mtp.config import MTP, has_head
 from paceline.drafters.selection import draft_weights
 from paceline.engine.hardware import processor
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.engine.loader.footprint import Footprint, footprint
 from paceline.engine.loader.resolver import LocalModel, Progress
@@ -108,7 +108,7 @@ def choose_draft_model(spec: ClusterSpec, target: LocalModel, available: int, pr
 
 
 def _fetcher(spec: ClusterSpec, progress: Progress) -> Fetcher:
-    is_local = resolver.parse(Configurations(spec).verifier.engine.model).local_path is not None
+    is_local = names.parse(Configurations(spec).verifier.engine.model).local_path is not None
     return Fetcher(progress, may_download=not (is_local and spec.draft_model_is_default))
 
 
@@ -153,7 +153,7 @@ def _expectation(spec: ClusterSpec, target: LocalModel) -> Expectation:
 
 def _ranking(spec: ClusterSpec, target: LocalModel) -> tuple[Footprint, list[RankedDraft], dict[str, int]]:
     """Return the target's size, the draft models that are worth running, and the threads of both."""
-    configs = Configurations(replace(spec, draft_model=resolver.DEMO))  # every draft model gets the same settings
+    configs = Configurations(replace(spec, draft_model=names.DEMO))  # every draft model gets the same settings
     engine = configs.engines()["verifier"]
     size = footprint(target, engine.dtype, engine.weights)
     threads = {"target_threads": engine.threads or 1, "draft_threads": configs.engines()["draft"].threads or 1}
@@ -163,7 +163,7 @@ def _ranking(spec: ClusterSpec, target: LocalModel) -> tuple[Footprint, list[Ran
 def best_draft_model(
     spec: ClusterSpec, target: LocalModel, available: int, fetcher: Fetcher, progress: Progress
 ) -> DraftChoice:
-    with_draft = replace(spec, draft_model=resolver.DEMO)
+    with_draft = replace(spec, draft_model=names.DEMO)
     engine = Configurations(with_draft).engines()["verifier"]
     size, ranked, threads = _ranking(spec, target)
     if not ranked:
@@ -179,7 +179,7 @@ def best_draft_model(
                 )
             model = fetcher.fetch(name)
         except Unusable as reason:
-            progress(f"draft: skipping {resolver.parse(name).model_id}: {reason}")
+            progress(f"draft: skipping {names.parse(name).model_id}: {reason}")
             continue
         bundled = merged_adapter(catalogue.bundled_adapter(item.option.kind, target), progress)
         adapted = merged_adapter(fetcher.adapted(target, model), progress)

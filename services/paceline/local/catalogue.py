@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from paceline.engine.loader import ollama, resolver
+from paceline.engine.loader import names, ollama, resolver
 from paceline.engine.loader.footprint import Footprint, bytes_per_value
 from paceline.engine.loader.gguf import files as gguf_files
 from paceline.engine.loader.hub.ids import HubId
@@ -64,7 +64,7 @@ class PublishedDrafter:
     source: str
 
 
-GENERAL_DRAFT = CatalogueDraft(resolver.DEMO_MODEL_ID, resolver.DEMO, "general", Shape(135, 30, 192), _SMOLLM2)
+GENERAL_DRAFT = CatalogueDraft(names.DEMO_MODEL_ID, names.DEMO, "general", Shape(135, 30, 192), _SMOLLM2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,8 +178,8 @@ _ASSISTED = tuple(f"google/gemma-4-{size}-it" for size in ("E2B", "E4B", "12B", 
 
 def shipped_drafter(target: resolver.LocalModel) -> Path | None:
     """Return the bundled drafter if the target has exactly the weights that it was trained on, under any name."""
-    is_demo = target.folder == resolver.demo_folder() or target.folder.name == resolver.DEMO_REVISION
-    return SHIPPED[resolver.DEMO] if is_demo and target.layers is None else None
+    is_demo = target.folder == resolver.demo_folder() or target.folder.name == names.DEMO_REVISION
+    return SHIPPED[names.DEMO] if is_demo and target.layers is None else None
 
 
 def bundled_adapter(kind: DraftKind, target: resolver.LocalModel) -> Path | None:
@@ -187,7 +187,7 @@ def bundled_adapter(kind: DraftKind, target: resolver.LocalModel) -> Path | None
 
     Base models write other text than it was trained on, and SmolLM2's siblings are closer to the untuned draft.
     """
-    return resolver.GENERAL_ADAPTER if kind == "general" and has_chat_template(target) else None
+    return names.GENERAL_ADAPTER if kind == "general" and has_chat_template(target) else None
 
 
 def wrote_bundled_text(model: str) -> bool:
@@ -198,7 +198,7 @@ def wrote_bundled_text(model: str) -> bool:
 def draft_models(model: str) -> list[CatalogueDraft]:
     """Return the target's siblings, and the general draft unless it is one of them or cannot help."""
     found, name = siblings(model), _identify(model)[1].lower()
-    is_useless = not name or resolver.is_fake(name) or "smollm2-135m" in name
+    is_useless = not name or names.is_fake(name) or "smollm2-135m" in name
     return found if is_useless or any(one.shape == GENERAL_DRAFT.shape for one in found) else [*found, GENERAL_DRAFT]
 
 
@@ -217,7 +217,7 @@ def siblings(model: str) -> list[CatalogueDraft]:
 
 def _sibling(family: _Family, name: str, shape: Shape) -> CatalogueDraft:
     repository = f"{family.owner}/{name}"
-    model = resolver.DEMO if repository == resolver.DEMO_REPOSITORY else repository  # avoids a second download
+    model = names.DEMO if repository == names.DEMO_REPOSITORY else repository  # avoids a second download
     return CatalogueDraft(name, model, "sibling", shape, family.source)
 
 
@@ -250,10 +250,10 @@ def _is_copy(model: str, original: str) -> bool:
 
 def _identify(model: str) -> tuple[str, str]:
     """Return a model's owner and name. Either is empty if it is unknown."""
-    parsed = resolver.parse(model)
+    parsed = names.parse(model)
     if parsed.layers is not None:  # a truncated model has neither the size nor the hidden states that its name implies
         return "", ""
-    hub_id = HubId(resolver.DEMO_REPOSITORY) if parsed.base == resolver.DEMO else parsed.hub_id
+    hub_id = HubId(names.DEMO_REPOSITORY) if parsed.base == names.DEMO else parsed.hub_id
     if hub_id:
         owner, name = hub_id.repository.split("/")
         return owner, name

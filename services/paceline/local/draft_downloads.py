@@ -7,7 +7,7 @@ from pathlib import Path
 from paceline.common.runtime.programs.interpreter import module_command
 from paceline.common.types.errors import PacelineError
 from paceline.engine.kv_cache.capacity import format_bytes
-from paceline.engine.loader import cache_folder, resolver, subprocesses
+from paceline.engine.loader import cache_folder, names, resolver, subprocesses
 from paceline.engine.loader.footprint import file_bytes
 from paceline.engine.loader.hub import download as hub
 from paceline.engine.loader.hub.client import Unreachable
@@ -33,8 +33,8 @@ class Fetcher:
 
     def fetch(self, name: str, *, has_tokenizer: bool = True) -> LocalModel:
         """Return a catalogue model, without contacting the hub if it is on disk. Raises Unusable."""
-        title = resolver.parse(name).model_id
-        is_demo = name == resolver.DEMO
+        title = names.parse(name).model_id
+        is_demo = name == names.DEMO
         folder = resolver.demo_folder() if is_demo else hub.complete_copy(name, has_tokenizer=has_tokenizer)
         if folder is not None and os.path.isdir(folder):
             return LocalModel(folder, title)

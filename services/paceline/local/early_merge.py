@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.identity import fingerprint
 from paceline.local import catalogue
 from paceline.local.spec import Configurations
@@ -18,9 +18,9 @@ _MIN_TARGET_BYTES = 1 << 30  # a smaller target's steps are too short for a draf
 def expects_bundled_draft(configs: Configurations) -> bool:
     """Judge from the target's name and size alone. The draft's base model is never downloaded for a guess."""
     model = configs.verifier.engine.model
-    if configs.uses_vllm or resolver.is_fake(model) or not resolver.demo_folder().is_dir():
+    if configs.uses_vllm or names.is_fake(model) or not resolver.demo_folder().is_dir():
         return False
-    path = resolver.parse(model).local_path
+    path = names.parse(model).local_path
     is_large_file = path is not None and path.is_file() and path.stat().st_size >= _MIN_TARGET_BYTES
     return is_large_file and catalogue.draft_models(model) == [catalogue.GENERAL_DRAFT]
 
@@ -35,4 +35,4 @@ def merging_expected_draft(configs: Configurations, progress: resolver.Progress)
 
 
 def _merge_and_hash(progress: resolver.Progress) -> None:
-    fingerprint(resolver.resolve(str(resolver.GENERAL_ADAPTER), progress).folder)
+    fingerprint(resolver.resolve(str(names.GENERAL_ADAPTER), progress).folder)

@@ -13,6 +13,7 @@ from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json
 from paceline.engine.loader.checkpoint.model_types import KNOWN_MODEL_TYPES
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.names import is_fake
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import vocabularies_differ
 
@@ -21,7 +22,7 @@ _MAX_USEFUL_DRAFT_SHARE = 0.5
 
 def locate_models(names: Iterable[str], progress: resolver.Progress) -> dict[str, resolver.LocalModel]:
     """The models by name, whose weights may be pending. Fake models have no files and are left out."""
-    real = [name for name in names if not resolver.is_fake(name)]
+    real = [name for name in names if not is_fake(name)]
     for name in real[1:]:  # their turn may come only after a long download or conversion
         resolver.check_local_gguf(name)
     return {name: resolver.locate(name, progress, memory_bytes=available_bytes()) for name in real}

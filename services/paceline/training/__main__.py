@@ -13,7 +13,7 @@ from paceline.common.runtime.programs.command import EXIT_INTERRUPTED, Progress,
 from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.common.runtime.programs.process import on_stop_signals
 from paceline.common.types.errors import InvalidRequest, PacelineError
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 from paceline.training import quick as quick_run
 from paceline.training import setup
 from paceline.training.distributed import ProcessGroup
@@ -96,7 +96,7 @@ def command(
     group = ProcessGroup.join(torch.device(device))
     progress = TrainingProgress(quiet=not group.is_leader)
     try:
-        recipe = None if resume else Recipe(model=model or resolver.DEMO, **fields)
+        recipe = None if resume else Recipe(model=model or names.DEMO, **fields)
         if quick:
             if caches or group.world_size > 1:
                 problem = "it runs in a single process and captures its own cache"
@@ -104,7 +104,7 @@ def command(
             caches = [out / quick_run.CACHE_FOLDER]
             # Once training has begun, the capture is complete. Repeating it would fail under another numerics class.
             if not (resume and (out / STATE_FILE).is_file()):
-                quick_run.prepare_cache(out, model or resolver.DEMO, threads, progress.log)
+                quick_run.prepare_cache(out, model or names.DEMO, threads, progress.log)
         if not caches:
             problem = "a target cache is required"
             raise InvalidRequest("cache", problem=problem, hint="pass --cache, or --quick to capture one")

@@ -28,7 +28,7 @@ from paceline.engine.grammar import Grammars, make_grammars
 from paceline.engine.interface import EngineInfo
 from paceline.engine.kv_cache.block_cache import CacheDescription
 from paceline.engine.layers.projection import Projector
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.identity import is_same_model
 from paceline.engine.loader.tokenizer import end_token_ids, served_files
 from paceline.text import codec as text
@@ -89,7 +89,7 @@ def _load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
             image_tokens=config.images.max_tokens,
         )
         loaded = load_engine(spec, progress, projectors, on_fetched=_parse_tokenizer_early)
-    if not resolver.is_fake(config.engine.model):
+    if not names.is_fake(config.engine.model):
         info, codec = loaded.engine.info, text.TextCodec(loaded.tokenizer_files)
         progress(f"{NOTE}sampling defaults: {codec.defaults}")
         if info.images is not None:
@@ -131,7 +131,7 @@ def _load_vllm(config: VerifierConfig, progress: Progress) -> LoadedRoundEngine:
 def _check_projector_target(folder: str, projector: Projector, info: EngineInfo, model: str) -> None:
     if projector.target in {"", info.fingerprint}:
         return
-    if resolver.is_fake(model) or not is_same_model(resolver.resolve(model), projector.target):
+    if names.is_fake(model) or not is_same_model(resolver.resolve(model), projector.target):
         expected = f"drafters for {info.model_id} ({info.fingerprint[:12]})"
         got = Described(f"{folder}, trained for another target ({projector.target[:12]})")
         raise InvalidRequest("projectors", expected=expected, got=got)

@@ -13,7 +13,7 @@ from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.shape import DrafterShape
 from paceline.drafters.hidden.untrained import config_for
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.training.initialisation import init_drafter
 
 _FEATURE_LAYERS = (-1, 0, 1)
@@ -32,7 +32,7 @@ def create(folder: Path, **changes: Any) -> tuple[Path, Path]:
     """Write the untrained model and drafter, and return their folders."""
     model = folder / "tiny"
     drafter = folder / "tiny-dspark"
-    demo = resolver.fetch(resolver.DEMO)
+    demo = resolver.fetch(names.DEMO)
     config: Any = transformers.AutoConfig.from_pretrained(str(demo))
     config.update(_SHAPE | changes)
     torch.manual_seed(0)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 import psutil
-from paceline.engine.loader.resolver import DEMO_MODEL_ID
+from paceline.engine.loader.names import DEMO_MODEL_ID
 from paceline_client import Client
 
 from tests.support.waiting import until_blocking

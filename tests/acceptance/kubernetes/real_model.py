@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import yaml
 from huggingface_hub import constants
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 
 from tests.acceptance.kubernetes import load
 from tests.acceptance.kubernetes.cluster import Bars, wait_for
@@ -23,7 +23,7 @@ GUIDE = ROOT / "docs/guides/kubernetes.md"
 
 
 def download() -> None:
-    for model in (MODEL, resolver.DEMO):
+    for model in (MODEL, names.DEMO):
         resolver.resolve(model)
 
 
@@ -120,13 +120,13 @@ def _check_prometheus(release: Release) -> Bars:
 def traces(release: Release) -> Bars:
     """The README's model, with Jaeger and Prometheus."""
     release.use(_models(release) | {"jaeger.enabled": True})
-    answer = _drafted_answer(release, resolver.DEMO_MODEL_ID)
+    answer = _drafted_answer(release, names.DEMO_MODEL_ID)
     traced, traced_http = (_traced_models(release, answer[name], len(answer["models"])) for name in ("id", "http_id"))
     (verifier, *_) = release.cluster.ready_pods("verifier")
     kernels = set(re.findall(r"kernels/built/(\w+)", release.cluster.execute(verifier.name, "cat", "/proc/1/maps")))
     print(f"the verifier has the image's kernels: {', '.join(kernels) or 'none'}")
     return _check_prometheus(release) | {
-        "a draft model is chosen, and writes part of the answer:": any(resolver.DEMO_MODEL_ID in m for m in traced),
+        "a draft model is chosen, and writes part of the answer:": any(names.DEMO_MODEL_ID in m for m in traced),
         "HTTP returns the same text as the SDK:": answer["http_text"] == answer["text"],
         "a response's id in Jaeger gives the model of each token:": traced == answer["models"] and all(traced_http),
         "the verifier runs the image's kernels:": bool(kernels),
@@ -148,8 +148,7 @@ def guide(release: Release) -> Bars:
     release.use(settings, values=values)
     answer = _drafted_answer(release, "dspark")
     bars = {
-        "`helm test` prints an answer:": f"\n{resolver.DEMO_MODEL_ID}: "
-        in cluster.helm("test", NAME, "--logs", TIMEOUT),
+        "`helm test` prints an answer:": f"\n{names.DEMO_MODEL_ID}: " in cluster.helm("test", NAME, "--logs", TIMEOUT),
         "the drafter writes part of the answer:": any("dspark" in model for model in answer["models"]),
     }
     if cluster.node:

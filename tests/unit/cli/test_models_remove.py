@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
-from paceline.engine.loader import cache_folder, resolver
+from paceline.engine.loader import cache_folder, names, resolver
 from paceline.engine.loader.storage.weight_cache import WeightCache
 
 from tests.models.test_engine_gguf_blocks import write_quantised
@@ -89,7 +89,7 @@ def test_a_users_model_in_the_cache_folder_stays(tmp_path, home):
         ("sea/tid", set()),
         ("f16.weights", {"f16.weights"}),
         ("damaged.weights", {"damaged.weights"}),
-        ("demo", {"small.weights", f"demo-{resolver.DEMO_REVISION[:12]}"}),
+        ("demo", {"small.weights", f"demo-{names.DEMO_REVISION[:12]}"}),
     ],
 )
 def test_a_model_is_found_by_any_of_its_names(name, removed, tmp_path, home):

@@ -1,19 +1,19 @@
 import pytest
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.engine.loader.identity import fingerprint
 from paceline.evaluation.advisor.emit.names import foreign, portable
 
 
 def test_it_is_intact_and_small():
-    assert read_adapter(resolver.GENERAL_ADAPTER).base == resolver.DEMO
-    assert sum(path.stat().st_size for path in resolver.GENERAL_ADAPTER.iterdir()) <= 15_000_000
+    assert read_adapter(names.GENERAL_ADAPTER).base == names.DEMO
+    assert sum(path.stat().st_size for path in names.GENERAL_ADAPTER.iterdir()) <= 15_000_000
 
 
 def test_a_model_folder_of_the_same_name_takes_precedence(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "general").mkdir()
-    assert resolver.parse("general").model_id == "SmolLM2-135M-Instruct-general"
+    assert names.parse("general").model_id == "SmolLM2-135M-Instruct-general"
     assert portable("general") == "general"
     (tmp_path / "general" / "config.json").write_text("{}")
     assert resolver.locate("general").adapter is None

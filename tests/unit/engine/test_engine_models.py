@@ -20,6 +20,7 @@ from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.loader import cache_folder, identity, resolver
 from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.loader.checkpoint.model_files import read_eos_token_ids
+from paceline.engine.loader.names import parse
 from paceline.engine.loader.tokenizer import tokenizer_files
 from safetensors.torch import load_file, save_file
 
@@ -55,7 +56,7 @@ def folder(tmp_path: Path) -> Path:
     ],
 )
 def test_names_are_parsed(name: str, base: str, layers: int | None, model_id: str) -> None:
-    parsed = resolver.parse(name)
+    parsed = parse(name)
     assert (parsed.base, parsed.layers, parsed.model_id) == (base, layers, model_id)
 
 
@@ -74,7 +75,7 @@ def test_names_that_cannot_be_models_are_refused(name: str, home: Path) -> None:
 
 def test_non_utf8_names_become_valid_model_ids(folder: Path) -> None:
     moved = folder.rename(os.fsdecode(os.fsencode(folder.parent) + b"/mod\xe9l"))
-    assert resolver.parse(str(moved)).model_id == "mod?l"
+    assert parse(str(moved)).model_id == "mod?l"
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import yaml
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.checkpoint.adapter import AdapterConfig, read_adapter
 from paceline.engine.loader.footprint import footprint
 from paceline.local.adapted_drafts import install_adapted, target_folder
@@ -105,7 +105,7 @@ def test_the_catalogue_and_the_files_give_the_same_size(general):
 @pytest.mark.parametrize("weights", [None, "w8a8", "int4"])
 def test_a_model_without_siblings_gets_the_general_draft(spec, general, weights, threads):
     draft, told = choose(replace(spec, weights=weights, threads=threads))
-    assert (draft.engine.model, draft.engine.model_id, draft.target) == (general, resolver.DEMO_MODEL_ID, spec.model)
+    assert (draft.engine.model, draft.engine.model_id, draft.target) == (general, names.DEMO_MODEL_ID, spec.model)
     assert told.startswith("SmolLM2-135M-Instruct, a small general model: its step takes about")
 
 
@@ -140,11 +140,11 @@ def test_chat_models_of_other_families_get_the_bundled_adapter(spec, general, tm
         draft, told = choose(replace(spec, model=model))
         return draft.engine.model_id, printed_gain(told)
 
-    resolver.merged_folder(read_adapter(resolver.GENERAL_ADAPTER)).symlink_to(general)
+    resolver.merged_folder(read_adapter(names.GENERAL_ADAPTER)).symlink_to(general)
     untuned_gain = printed_gain(choose(spec)[1])
     assert chosen_for("other") == ("SmolLM2-135M-Instruct-general", untuned_gain)
     assert chosen_for("SmolLM3-3B-chat")[1] > untuned_gain
-    assert chosen_for("SmolLM2-1.7B-Instruct")[0] == resolver.DEMO_MODEL_ID
+    assert chosen_for("SmolLM2-1.7B-Instruct")[0] == names.DEMO_MODEL_ID
 
 
 def test_the_newest_intact_adapted_draft_is_chosen(spec, general, tmp_path):
@@ -211,7 +211,7 @@ def test_a_target_on_a_gpu_gets_lookups(spec, general, setting):
 
 def test_the_shipped_drafter_is_for_the_demo_weights_under_any_name(spec, general, tmp_path):
     snapshots = tmp_path / "models--HuggingFaceTB--SmolLM2-135M-Instruct" / "snapshots"
-    pinned, newer = (write_model(snapshots / name, GENERAL_DRAFT.shape) for name in (resolver.DEMO_REVISION, "0" * 40))
+    pinned, newer = (write_model(snapshots / name, GENERAL_DRAFT.shape) for name in (names.DEMO_REVISION, "0" * 40))
     for model in ("demo", pinned, newer, f"{pinned}@layers=2"):
         draft, _ = choose(replace(spec, model=model))
         assert draft.engine is None

@@ -9,7 +9,7 @@ from paceline.common.runtime.programs.reminders import Reminders
 from paceline.common.terminal.errors import handle_cli_errors
 from paceline.common.terminal.table import printable
 from paceline.common.types.errors import InvalidRequest, NotFound
-from paceline.engine.loader import cache_folder, resolver
+from paceline.engine.loader import cache_folder, names, resolver
 from paceline.engine.loader.folder_check import check_folder
 from paceline.engine.loader.storage import cached_models
 
@@ -31,7 +31,7 @@ def fetch(name: str) -> None:
     # No spinner: it would draw over the hub client's progress bar.
     with _progress(f"preparing {name}") as progress:
         folder = resolver.fetch(name, progress)
-    if (path := resolver.parse(name).local_path) and path.is_dir():
+    if (path := names.parse(name).local_path) and path.is_dir():
         check_folder(folder)
     click.echo(folder)
     if sys.stderr.isatty():
@@ -78,7 +78,7 @@ def remove(name: str, *, dry_run: bool, force: bool) -> None:
         click.echo(f"{'would remove' if dry_run else 'removed'} {entry.path} ({size})")
         if entry.path == resolver.demo_folder():
             click.echo("the general draft is based on this model, so its next use downloads it again", err=True)
-    if hub_id := resolver.parse(name).hub_id:
+    if hub_id := names.parse(name).hub_id:
         click.echo(f"other programs share the download; `hf cache rm model/{hub_id.repository}` removes it", err=True)
 
 

@@ -8,7 +8,7 @@ from paceline.common.config.common import WEIGHTS
 from paceline.common.terminal.errors import handle_cli_errors
 from paceline.common.types.capabilities import NATIVE, VLLM
 from paceline.common.types.workers import AUTO
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 from paceline.local.gpu.cards import CARDS
 from paceline.local.pods.sizing import size_for_cpus, size_for_gpus
 from paceline.local.pods.values import write_values
@@ -48,11 +48,11 @@ def command(
 
     It decides as `paceline serve` does, but needs no GPU, and for most models downloads only their configuration.
     """
-    if gpu and (cpus or weights or resolver.parse(model).layers):
+    if gpu and (cpus or weights or names.parse(model).layers):
         raise click.UsageError("--cpus, --weights and @layers apply to CPUs only, so not with --gpu")
     if engine_args and not gpu:
         raise click.UsageError("the arguments after MODEL are vLLM's own, which require --gpu")
-    if resolver.is_fake(model):
+    if names.is_fake(model):
         raise click.UsageError("a fake model has no size; the chart's defaults suit it")
     spec = ClusterSpec(
         model=model,

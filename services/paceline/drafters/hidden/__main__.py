@@ -14,13 +14,13 @@ from paceline.common.runtime.programs.command import report_error
 from paceline.common.runtime.programs.output_options import OutputPath, check_outputs
 from paceline.common.types.errors import PacelineError
 from paceline.drafters.hidden import checkpoint, convert
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.checkpoint.model_files import CONFIG
 
 _DTYPES = {"bfloat16": torch.bfloat16, "float32": torch.float32}
 _log = partial(click.echo, err=True)
 _model_option = click.option(
-    "--model", default=resolver.DEMO, help="Target model: demo, a folder, a GGUF file or a Hugging Face id."
+    "--model", default=names.DEMO, help="Target model: demo, a folder, a GGUF file or a Hugging Face id."
 )
 _dtype_option = click.option(
     "--dtype", type=click.Choice(list(_DTYPES)), default="bfloat16", help="Data type of the stored weights."

@@ -2,7 +2,7 @@
 
 from paceline.common.config.draft import DraftConfig
 from paceline.drafters.selection import auto_model
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 
 
 def tunable_draft_model(config: DraftConfig, target: str) -> str:
@@ -13,4 +13,4 @@ def tunable_draft_model(config: DraftConfig, target: str) -> str:
     engine = config.loaded_engine
     if engine is None or "model" not in (auto_model(config), config.default_drafter):
         return ""
-    return "" if engine.model == target or resolver.is_fake(engine.model) else engine.model
+    return "" if engine.model == target or names.is_fake(engine.model) else engine.model

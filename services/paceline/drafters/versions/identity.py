@@ -11,18 +11,18 @@ from paceline.common.types.errors import InvalidRequest
 from paceline.common.types.workers import TRAINABLE_DRAFTERS
 from paceline.drafters.selection import checkpoint_kind
 from paceline.drafters.versions.folder import checksum
-from paceline.engine.loader import cache_folder, resolver
+from paceline.engine.loader import cache_folder, names
 
 
 def identity(config: LearnerConfig) -> tuple[str, str]:
     """Return the model id and the checkpoint's checksum. Raises InvalidRequest if they cannot be learned from."""
     engine, base = config.engine, Path(config.checkpoint).expanduser()
-    if resolver.is_fake(engine.model):
+    if names.is_fake(engine.model):
         raise InvalidRequest("model", expected="a model with weights to train a drafter for", got=engine.model)
     if config.checkpoint and (kind := checkpoint_kind(base, "checkpoint")) not in TRAINABLE_DRAFTERS:
         hint = "leave it empty to train a first drafter"
         raise InvalidRequest("checkpoint", expected="a dspark or dflash drafter", got=kind, hint=hint)
-    model_id = engine.model_id or resolver.quantised_model_id(resolver.parse(engine.model).model_id, engine.weights)
+    model_id = engine.model_id or names.quantised_model_id(names.parse(engine.model).model_id, engine.weights)
     return model_id, checksum(base) if config.checkpoint else ""
 
 

@@ -9,7 +9,8 @@ from paceline.engine.checks import reference
 from paceline.engine.checks.quality import Distributions, Quality, sample_text
 from paceline.engine.layers.linear import has_block_weights
 from paceline.engine.loader.checkpoint.weights import as_invalid_request
-from paceline.engine.loader.resolver import GENERAL_ADAPTER, LocalModel
+from paceline.engine.loader.names import GENERAL_ADAPTER
+from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.models import llama
 from paceline.engine.models.layer_sample import only_layers
 from paceline.engine.prepare import TorchOptions

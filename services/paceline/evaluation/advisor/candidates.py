@@ -15,6 +15,7 @@ from paceline.drafters.selection import checkpoint_kind, default_draft_weights
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import Footprint, footprint
+from paceline.engine.loader.names import DEMO, DEMO_REPOSITORY, GENERAL, parse
 from paceline.engine.loader.tokenizer import served_files
 from paceline.evaluation.advisor.advice import CHECKPOINT_METHODS, DrafterOption, Method, SkippedCandidate, Target
 from paceline.local import catalogue
@@ -79,7 +80,7 @@ def suggested_candidates(target: Target, files: ModelFiles, *, shipped: bool) ->
     models = [DrafterOption(entry.name, "model", entry.model, entry.source) for entry in entries]
     if files.target is not None:
         if any(catalogue.bundled_adapter(entry.kind, files.target) for entry in entries):
-            models.append(_draft_model(resolver.GENERAL))
+            models.append(_draft_model(GENERAL))
         models += [_draft_model(str(adapter)) for adapter in all_adapted(files.target)]
     return [*models, *checkpoints, SELF_DRAFT]
 
@@ -94,7 +95,7 @@ def select_candidates(
     """Return the usable candidates, and the suggestions that are not. An unusable given one raises PacelineError."""
     unique: dict[tuple[str, str], DrafterOption] = {}
     for candidate in (NGRAM, *given, *suggested):
-        model = resolver.DEMO if candidate.model == resolver.DEMO_REPOSITORY else candidate.model
+        model = DEMO if candidate.model == DEMO_REPOSITORY else candidate.model
         unique.setdefault((candidate.method, model), candidate)
     selected, skipped = [], []
     for candidate in unique.values():
@@ -139,7 +140,7 @@ def _draft_model(name: str) -> DrafterOption:
     if name == AUTO and not os.path.isdir(AUTO):
         hint = "--suggest evaluates the drafts that `auto` chooses from"
         raise InvalidRequest("--draft-model", expected="a model or `self`", got=name, hint=hint)
-    return DrafterOption(resolver.parse(name).model_id.rpartition("/")[2], "model", name)
+    return DrafterOption(parse(name).model_id.rpartition("/")[2], "model", name)
 
 
 def _checkpoint(name: str) -> DrafterOption:

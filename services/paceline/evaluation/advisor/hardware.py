@@ -9,7 +9,7 @@ from paceline.common.runtime.machine.cores import usable_cores
 from paceline.common.types.errors import Described, InvalidRequest
 from paceline.engine.hardware import processor
 from paceline.engine.kv_cache.host_memory import available_bytes
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 from paceline.evaluation.advisor.advice import CHECKPOINT_METHODS, CostSource, DrafterOption, Target
 from paceline.evaluation.advisor.candidates import ModelFiles
 from paceline.evaluation.advisor.gpu_costs import GpuReport, estimate_step_times
@@ -105,7 +105,7 @@ class EstimatedGpu(Hardware):
 
 def runs_on_vllm(candidate: DrafterOption) -> bool:
     """Other draft models get no CUDA graphs."""
-    return candidate.method == "model" and resolver.parse(candidate.model).layers is None
+    return candidate.method == "model" and names.parse(candidate.model).layers is None
 
 
 def _mean_context(exchanges: Sequence[Exchange]) -> float:
@@ -115,4 +115,4 @@ def _mean_context(exchanges: Sequence[Exchange]) -> float:
 
 def _is_same_model(one: str, other: str) -> bool:
     """Compare without the owner or the parent folder, since a report usually comes from another machine."""
-    return len({resolver.parse(name).model_id.rpartition("/")[2] for name in (one, other)}) == 1
+    return len({names.parse(name).model_id.rpartition("/")[2] for name in (one, other)}) == 1

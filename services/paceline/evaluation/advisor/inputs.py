@@ -6,7 +6,7 @@ from dataclasses import replace
 from paceline.common.files.prompts import Prompt, load_prompts
 from paceline.common.types.params import SamplingParams
 from paceline.engine.devices import require_device
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 from paceline.evaluation.advisor.advice import Target
 from paceline.evaluation.advisor.candidates import ModelFiles, given_candidates, select_candidates, suggested_candidates
 from paceline.evaluation.advisor.gpu_costs import read_gpu_report
@@ -31,7 +31,7 @@ def prepare_job(options: Options, progress: RunProgress) -> Job:
     require_device(options.device, "--device")
     report = None if options.gpu_report is None else read_gpu_report(options.gpu_report)
     on_gpu = options.gpu is not None or report is not None
-    model_id = resolver.parse(options.model).model_id
+    model_id = names.parse(options.model).model_id
     target = Target(
         options.model, model_id, options.weights or "", "vllm" if on_gpu else "native", options.tensor_parallel_size
     )

@@ -11,7 +11,7 @@ from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.selection import draft_weights
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader.footprint import Footprint, footprint
-from paceline.engine.loader.resolver import is_fake
+from paceline.engine.loader.names import is_fake
 from paceline.local.memory import has_room_for_draft
 from paceline.local.planner import ClusterPlanner
 from paceline.local.preflight import locate_models

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from paceline.common.types.messages import HEAD
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local import catalogue
 from paceline.local.draft_choice import (
@@ -55,7 +55,7 @@ class VllmDraftChooser:
         return self._fastest(heads=heads and not wants_draft_model, draft_models=draft_models)
 
     def _fastest(self, *, heads: bool, draft_models: bool) -> DraftChoice:
-        configs = Configurations(replace(self._spec, draft_model=resolver.DEMO))  # all get the same settings
+        configs = Configurations(replace(self._spec, draft_model=names.DEMO))  # all get the same settings
         runs_on_vllm = configs.draft_model_wants_gpu or configs.drafts_with_vllm
         for drafter, speedup in self._drafts.ranked(heads=heads, draft_models=draft_models and runs_on_vllm):
             try:
@@ -63,7 +63,7 @@ class VllmDraftChooser:
                     return self._published_head(drafter, speedup)
                 return self._draft_model(drafter, speedup)
             except Unusable as reason:
-                self._progress(f"draft: skipping {resolver.parse(drafter.model).model_id}: {reason}")
+                self._progress(f"draft: skipping {names.parse(drafter.model).model_id}: {reason}")
         if not draft_models:
             return lookups_only(self._spec, "no head can be used, and a draft model needs a GPU of its own")
         if runs_on_vllm:

@@ -5,9 +5,9 @@ import os
 from paceline.common.runtime.programs.command import Progress
 from paceline.common.types.capabilities import NATIVE, VLLM
 from paceline.common.types.errors import InvalidRequest
-from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.gguf import files as gguf_files
+from paceline.engine.loader.names import is_fake, parse
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local import vllm_launch
 from paceline.local.gpu.inventory import Inventory, incompatibility
@@ -102,8 +102,8 @@ def _native_option(spec: ClusterSpec) -> str:
     model = configs.verifier.engine.model
     draft_model = configs.override("draft", "engine.model") or spec.draft_model
     given = {
-        "a fake model": resolver.is_fake(model),
-        "@layers": resolver.parse(model).layers is not None,
+        "a fake model": is_fake(model),
+        "@layers": parse(model).layers is not None,
         "--weights": bool(spec.weights),
         "--draft-weights": bool(spec.draft_weights),
         f"--draft-model {SELF}": draft_model == SELF and not os.path.isdir(SELF),

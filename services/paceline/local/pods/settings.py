@@ -7,7 +7,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from paceline.common.config.base import StrictConfig
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 
 
 class PodPlan(StrictConfig):
@@ -25,7 +25,7 @@ class PodPlan(StrictConfig):
     """The draft workers' memory."""
 
     def may_download(self, target: str) -> bool:
-        return self.drafter != "default" or resolver.parse(target).local_path is None
+        return self.drafter != "default" or names.parse(target).local_path is None
 
 
 def as_settings(prefix: str, values: Mapping[str, Any]) -> Iterator[str]:

@@ -10,7 +10,7 @@ from paceline.common.types.workers import AUTO
 from paceline.drafters.hidden.mtp import config as mtp
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.footprint import file_bytes, footprint
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local import catalogue, vllm_launch
@@ -221,5 +221,5 @@ def _with_draft_model(spec: ClusterSpec, target: LocalModel, verifier: PodSize, 
     memory_bytes = _LOADING_BYTES + both_bytes - needed_bytes(without_draft_model(spec), target_size, None)
     disk_bytes = file_bytes(model) + _tokenizer_bytes(target)
     draft = PodSize(verifier.cpus, memory_bytes, CPU_SESSIONS, disk_bytes=disk_bytes)
-    name = resolver.GENERAL if model.adapter else choice.catalogue_model or SELF
+    name = names.GENERAL if model.adapter else choice.catalogue_model or SELF
     return Sizing(verifier, draft, name, notes)

@@ -8,7 +8,7 @@ from typing import Any
 import yaml
 
 from paceline.common.config.verifier import PINNED_BYTES_PER_S
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 from paceline.local.pods.sizing import GIB, PodSize, Sizing
 
 _DEVICE = "nvidia.com/gpu"
@@ -24,7 +24,7 @@ _COMMENT_WIDTH = 120
 def write_values(model: str, sizing: Sizing, requests: int, claim: str) -> str:
     """Return a values file for ``requests`` concurrent requests, with its reasons as comments."""
     notes = ["Written by `paceline plan`. All sizes are estimates.", *sizing.notes]
-    name = resolver.parse(model)
+    name = names.parse(model)
     if name.local_path is not None:
         source = os.path.abspath(name.local_path)
         destination = f"/models/{os.path.basename(source)}"

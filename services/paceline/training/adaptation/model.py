@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 
 from paceline.common.files.atomic import write_atomically
 from paceline.common.types.errors import Unsupported
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.checkpoint import families
 from paceline.engine.loader.checkpoint.adapter import DOWN, UP, AdapterConfig, read_adapter
 from paceline.engine.loader.checkpoint.hugging_face import load_model
@@ -163,6 +163,6 @@ class AdaptedModel:
 
 def _absolute(name: str) -> str:
     """Return a name that means the same model in every working directory."""
-    parsed = resolver.parse(name)
+    parsed = names.parse(name)
     path = os.path.expanduser(parsed.base)
-    return os.path.abspath(path) + parsed.suffix if parsed.base != resolver.DEMO and os.path.exists(path) else name
+    return os.path.abspath(path) + parsed.suffix if parsed.base != names.DEMO and os.path.exists(path) else name

@@ -13,7 +13,7 @@ from paceline.common.files.completions import CapturedCompletion, CompletionLog
 from paceline.common.types.errors import InvalidRequest, Unsupported
 from paceline.drafters.versions.state import LearningState
 from paceline.engine.devices import require_device
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.checkpoint.adapter import is_adapter, read_adapter
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.identity import fingerprint
@@ -53,7 +53,7 @@ class ModelTraining:
         if not is_adapter(version):
             return False
         adapter, base = read_adapter(version), self._model.base
-        has_same_layers = resolver.parse(adapter.base).layers == base.layers
+        has_same_layers = names.parse(adapter.base).layers == base.layers
         return has_same_layers and adapter.base_fingerprint == fingerprint(base.folder)
 
     def store_traffic(self) -> None:

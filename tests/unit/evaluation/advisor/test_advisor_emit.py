@@ -12,7 +12,7 @@ import yaml
 from paceline.cli.serving import serve
 from paceline.common.types.errors import InvalidRequest
 from paceline.drafters.selection import auto_model, draft_weights, drafter_names
-from paceline.engine.loader.resolver import DEMO_REPOSITORY, DEMO_REVISION
+from paceline.engine.loader.names import DEMO_REPOSITORY, DEMO_REVISION
 from paceline.evaluation.advisor.advice import DrafterOption, Method, Target
 from paceline.evaluation.advisor.emit import SYSTEMS, up_command
 from paceline.local.auto_draft import is_choice_open

@@ -4,7 +4,7 @@ import os
 from typing import Any
 
 from paceline.common.types.capabilities import VLLM
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names
 from paceline.evaluation.advisor.advice import CHECKPOINT_METHODS, DrafterOption, Target
 from paceline.evaluation.advisor.emit.names import absolute, local_path
 from paceline.evaluation.advisor.emit.settings import Command, Note, Settings, as_yaml
@@ -51,7 +51,7 @@ def write(target: Target, candidate: DrafterOption | None) -> Settings:
 
 def _in_pod(name: str, folder: str, copies: dict[str, str]) -> str:
     path = local_path(name)
-    return _copied(path, folder, copies) + resolver.parse(name).suffix if path else name
+    return _copied(path, folder, copies) + names.parse(name).suffix if path else name
 
 
 def _checkpoint_in_pod(checkpoint: str, copies: dict[str, str]) -> str:

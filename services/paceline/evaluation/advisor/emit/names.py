@@ -4,7 +4,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.gguf import files as gguf_files
 from paceline.engine.loader.hub import download as hub
 from paceline.evaluation.advisor.advice import DrafterOption, Target
@@ -38,10 +38,10 @@ def absolute(path: str) -> str:
 
 def local_path(name: str) -> str | None:
     """Return the folder or file that a model name refers to, if any, without its ``@layers=N``."""
-    parsed = resolver.parse(name)
+    parsed = names.parse(name)
     base = parsed.base
-    is_general = base == resolver.GENERAL and resolver.adapter_folder(base) == resolver.GENERAL_ADAPTER
-    if base == resolver.DEMO or is_general or resolver.is_fake(base) or parsed.hub_id:
+    is_general = base == names.GENERAL and names.adapter_folder(base) == names.GENERAL_ADAPTER
+    if base == names.DEMO or is_general or names.is_fake(base) or parsed.hub_id:
         return None
     path = absolute(base)
     return path if os.path.exists(path) else absolute(str(parsed.local_path or base))  # Ollama's names are no paths
@@ -50,17 +50,17 @@ def local_path(name: str) -> str | None:
 def portable(name: str) -> str:
     """Return a Paceline model name that does not depend on the working directory."""
     path = local_path(name)
-    return path + resolver.parse(name).suffix if path else name
+    return path + names.parse(name).suffix if path else name
 
 
 def foreign(name: str) -> Model:
     """Describe a model for another system. Raises Inexpressible."""
-    parsed = resolver.parse(name)
-    if parsed.layers is not None or resolver.is_fake(name):
+    parsed = names.parse(name)
+    if parsed.layers is not None or names.is_fake(name):
         raise Inexpressible(f"Only Paceline can run the model {name}.")
-    if name == resolver.DEMO:
-        return Model(resolver.DEMO_REPOSITORY, resolver.DEMO_REVISION)
-    if resolver.adapter_folder(name):
+    if name == names.DEMO:
+        return Model(names.DEMO_REPOSITORY, names.DEMO_REVISION)
+    if names.adapter_folder(name):
         return Model(str(resolver.fetch(name).absolute()))  # the merged checkpoint
     hub_id = parsed.hub_id
     if hub_id is None:

@@ -10,7 +10,7 @@ from paceline.common.types.errors import InvalidRequest
 from paceline.common.types.workers import AUTO
 from paceline.engine.devices import require_device
 from paceline.engine.kv_cache.host_memory import available_bytes
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.engine.loader.tokenizer import has_chat_template
 from paceline.local import catalogue
@@ -75,7 +75,7 @@ def prepare_inputs(options: Options, progress: Progress) -> Inputs:
 def _check_options(options: Options) -> None:
     require_device(options.device, "--device")
     for option, name in (("--model", options.model), ("--draft-model", options.draft_model)):
-        if resolver.is_fake(name) or (name in (SELF, NO_MODEL) and not os.path.isdir(name)):
+        if names.is_fake(name) or (name in (SELF, NO_MODEL) and not os.path.isdir(name)):
             raise InvalidRequest(option, expected="a model with weights of its own", got=name)
 
 

@@ -4,7 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paceline.common.types.errors import PacelineError
-from paceline.engine.loader import resolver
+from paceline.engine.loader import names, resolver
 from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
@@ -28,9 +28,9 @@ def _earlier_fingerprints(draft: LocalModel) -> list[str]:
     A run stores all trained weights, so it can continue although the draft that it began with has been replaced.
     Merging an adapter can round differently on each processor, so the fingerprints come from the cached merged models.
     """
-    if draft.adapter != resolver.GENERAL_ADAPTER:
+    if draft.adapter != names.GENERAL_ADAPTER:
         return []
-    current = read_adapter(resolver.GENERAL_ADAPTER)
+    current = read_adapter(names.GENERAL_ADAPTER)
     fingerprints = []
     for digest in _EARLIER_GENERAL_WEIGHTS:
         folder = resolver.merged_folder(current.model_copy(update={"weights_sha256": digest}))
