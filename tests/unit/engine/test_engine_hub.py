@@ -248,7 +248,8 @@ def test_a_fault_in_the_last_shard_is_found_before_any_download(damage, cause, h
 def test_a_gguf_file_downloads_from_a_server_without_ranges(range_status, hub, run, tmp_path):
     hub.range_status = range_status
     hub.add("a/b", gguf_files(tmp_path), gguf={"architecture": "gptoss"})  # Ollama's name is no reason to refuse it
-    path = run("a/b", "print(resolver.hub.locate(resolver.names.parse(name).hub_id, str)[0])")
+    locate = "from paceline.engine.loader import names; print(resolver.hub.locate(names.parse(name).hub_id, str)[0])"
+    path = run("a/b", locate)
     assert Path(path).read_bytes() == (tmp_path / "m-Q4_0.gguf").read_bytes()
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from paceline.common.types.errors import InvalidRequest, Unavailable
 from paceline.engine.kv_cache.capacity import format_bytes
-from paceline.engine.loader import names, ollama
+from paceline.engine.loader import ollama
 from paceline.engine.loader.cache_folder import cache_entry, cache_root, cached_digest, ensure_built, state_key
 from paceline.engine.loader.checkpoint.adapter import AdapterConfig, read_adapter
 from paceline.engine.loader.checkpoint.model_files import (
@@ -28,7 +28,7 @@ from paceline.engine.loader.gguf import checks as gguf_checks
 from paceline.engine.loader.gguf.files import gguf_shards
 from paceline.engine.loader.hub import download as hub
 from paceline.engine.loader.hub.ids import HubId
-from paceline.engine.loader.names import DEMO, DEMO_REPOSITORY, DEMO_REVISION, ModelName, adapter_folder
+from paceline.engine.loader.names import DEMO, DEMO_REPOSITORY, DEMO_REVISION, ModelName, adapter_folder, parse
 from paceline.engine.loader.overrides import NO_OVERRIDES, Overrides
 from paceline.engine.loader.subprocesses import run_reader
 
@@ -74,7 +74,7 @@ def locate(name: str, progress: Progress | None = None, *, memory_bytes: int | N
 
     A GGUF file has no separate configuration, so it is downloaded now, unless it is larger than ``memory_bytes``.
     """
-    parsed = names.parse(name)
+    parsed = parse(name)
     sampling = DEMO_SAMPLING if parsed.base == DEMO else {}
     progress = progress or _ignore
     if (adapter := adapter_folder(name)) is not None:
@@ -91,7 +91,7 @@ def locate(name: str, progress: Progress | None = None, *, memory_bytes: int | N
 
 def tokenizer_folder(name: str, progress: Progress | None = None) -> Path:
     """Return a folder with a model's tokenizer. Unlike ``locate``, this needs no weights offline."""
-    parsed = names.parse(name)
+    parsed = parse(name)
     if (path := parsed.local_path) and (path / "tokenizer.json").is_file():
         return path
     try:
@@ -153,7 +153,7 @@ def fetch(name: str, progress: Progress | None = None) -> Path:
 
 def check_local_gguf(name: str) -> None:
     """Raise InvalidRequest if the name is that of a GGUF file whose header shows that it cannot be served."""
-    path = names.parse(name).local_path
+    path = parse(name).local_path
     if path is not None and path.is_file():
         gguf_checks.check_header(gguf_shards(path))
 

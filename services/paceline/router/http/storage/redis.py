@@ -33,13 +33,13 @@ _SCRIPT += files(__package__).joinpath("store.lua").read_bytes()
 
 
 class Outages:
-    """Tracks the current outage of each hash tag, because a Cluster's shards fail separately."""
+    """Tracks Redis outages per tenant (by its keys' hash tag), because Redis Cluster shards fail independently."""
 
     def __init__(self) -> None:
         self._first_and_last_failure: dict[str, tuple[float, float]] = {}
 
     def record_failure(self, tag: str, called_at: float, now: float) -> float:
-        """Return how long the outage has lasted."""
+        """Record that a call started at ``called_at`` failed at ``now``. Return the outage's duration in seconds."""
         first, last = self._first_and_last_failure.get(tag, (now, now))
         if called_at - last > OUTAGE_WAIT_S:  # Redis may have recovered while nothing called it
             first = now
