@@ -104,13 +104,14 @@ async def check_random_conversations(stores):
             own.append(name)
             if rng.random() < 0.4:
                 del expected[name := own.pop(rng.randrange(len(own)))]
-                assert [await store.delete(SPACE, entry_name(name)) for _ in range(2)] == [True, False]
+                for _ in range(2):
+                    await store.delete(SPACE, entry_name(name))
                 assert await get(store, name) is None
 
     await asyncio.gather(*(work(store, seed) for seed, store in enumerate(stores)))
     for name, items in expected.items():
         assert await get(stores[0], name) == items
-        assert await stores[-1].delete(SPACE, entry_name(name))
+        await stores[-1].delete(SPACE, entry_name(name))
 
 
 @BOTH
@@ -200,7 +201,7 @@ async def test_only_the_holder_of_an_entry_replaces_it(kind):
         assert await store.swap(SPACE, name, b"a", b"a") is None
         assert (await store.swap(SPACE, name, b"b", b"b")).data == b"a"
         assert (await store.swap(SPACE, name, b"b", b"")).data == b"a"
-        assert await store.swap(SPACE, name, b"a", b"done") is None
+        assert [await store.swap(SPACE, name, b"a", b"done") for _ in range(2)] == [None, None]
         assert await store.swap(SPACE, name, b"done", b"") is None
         assert await is_empty()
 

@@ -132,9 +132,11 @@ class Conversations:
     async def delete(self, caller: Caller, response_id: str) -> None:
         """The response's items stay in the store for as long as a later turn has them in its input."""
         storage, tenant = self.storage, caller.tenant
+        space, name = storage.responses_of(tenant), _name(caller, response_id)
+        existed = name in await storage.texts.read(space, [name], num_links=0)
         await storage.texts.delete(storage.answers_of(tenant), answer_name(caller, response_id))
-        is_deleted = await storage.texts.delete(storage.responses_of(tenant), _name(caller, response_id))
-        if not (is_deleted or await self._former.delete(tenant, response_id)):
+        await storage.texts.delete(space, name)
+        if not (existed or await self._former.delete(tenant, response_id)):
             raise NotFound(self._why_missing(tenant, response_id))
 
     async def close(self) -> None:

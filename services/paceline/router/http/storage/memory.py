@@ -69,7 +69,7 @@ class MemoryStore:
     async def swap(self, space: Space, name: bytes, expected: bytes, data: bytes) -> Found | None:
         graph = self._graph(space)
         if self._is_live(space, name):
-            if (current := data_of(graph.nodes[name])) != expected:
+            if (current := data_of(graph.nodes[name])) not in (expected, data):
                 return Found(current, self._clock() - graph.used_at[name])
         elif data and self._room() <= 0:
             raise Unavailable(self._full_message)
@@ -78,10 +78,8 @@ class MemoryStore:
             self._add(space, name, {name: encode_node((), data)})
         return None
 
-    async def delete(self, space: Space, name: bytes) -> bool:
-        existed = self._is_live(space, name)
+    async def delete(self, space: Space, name: bytes) -> None:
         self._remove(self._graph(space), name)
-        return existed
 
     async def sweep(self, space: Space) -> float | None:
         graph = self._graph(space)

@@ -76,8 +76,8 @@ class RedisStore:
         reply = await self._call("swap", space, name, encode_node((), expected), data and encode_node((), data))
         return Found(data_of(reply[0]), reply[1] / _MICROSECONDS) if reply else None
 
-    async def delete(self, space: Space, name: bytes) -> bool:
-        return bool(await self._call("delete", space, name))
+    async def delete(self, space: Space, name: bytes) -> None:
+        await self._call("delete", space, name)
 
     async def sweep(self, space: Space) -> float | None:
         left = await self._call("sweep", space)
@@ -97,7 +97,7 @@ class RedisStore:
         return reply
 
     async def _execute(self, tag: str, command: Command) -> Any:
-        """Retrying is safe because every operation is idempotent, though its reply may differ the second time."""
+        """A call whose reply is lost may have taken effect, so every operation must be idempotent, reply included."""
         while True:
             called_at = time.monotonic()
             try:

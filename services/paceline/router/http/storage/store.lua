@@ -191,7 +191,7 @@ function operations.swap()
   local at, room = expires_at(name), room_of(memory())
   if at then
     local current = redis.call('HGET', nodes, name)
-    if current ~= expected then
+    if current ~= expected and current ~= node then
       return { current, now + ttl - at }
     end
   elseif node ~= '' and room <= 0 then
@@ -204,9 +204,7 @@ function operations.swap()
 end
 
 function operations.delete()
-  local existed = expires_at(ARGV[FIRST])
   remove(ARGV[FIRST])
-  return existed and 1 or 0
 end
 
 function operations.sweep()

@@ -53,10 +53,13 @@ class Store(Protocol):
         """Add an entry unless it exists. Return False if it needs a node that is neither stored nor in ``nodes``."""
 
     async def swap(self, space: Space, name: bytes, expected: bytes, data: bytes) -> Found | None:
-        """Set an entry without links, or delete it if ``data`` is empty. If it has other data, return that instead."""
+        """Set an entry without links, or delete it if ``data`` is empty.
 
-    async def delete(self, space: Space, name: bytes) -> bool:
-        """Return whether the entry existed."""
+        If it holds neither ``expected`` nor ``data``, return what it holds instead.
+        """
+
+    async def delete(self, space: Space, name: bytes) -> None:
+        """It does not tell whether the entry existed, because a retry could not."""
 
     async def sweep(self, space: Space) -> float | None:
         """Remove some expired entries. Return the seconds until the next one expires, or None if none is left."""
