@@ -9,8 +9,8 @@ _MIN_CHARS = 3  # every shorter word resembles many others
 
 def misspelt(word: str, names: Collection[str], min_similarity: float = 0.8) -> str | None:
     """Return the name of which ``word`` is a typo or an abbreviation. Case and separators do not count."""
-    typed = _letters(word)
-    by_letters = {_letters(name): name for name in names}
+    typed = letters_of(word)
+    by_letters = {letters_of(name): name for name in names}
     matches = difflib.get_close_matches(typed, by_letters, n=1, cutoff=min_similarity)
     matches += [letters for letters in by_letters if len(typed) >= _MIN_CHARS and letters.startswith(typed)]
     return by_letters[matches[0]] if matches else None
@@ -26,5 +26,6 @@ def either(names: Sequence[str]) -> str:
     return f"{', '.join(others)} or {last}" if others else last
 
 
-def _letters(name: str) -> str:
+def letters_of(name: str) -> str:
+    """Return the form in which names are compared."""
     return "".join(filter(str.isalnum, name[:_MAX_CHARS].lower()))

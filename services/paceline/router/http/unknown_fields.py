@@ -11,13 +11,13 @@ from typing import Any, get_args
 from pydantic import BaseModel
 
 from paceline.common.config.router import UnknownFields
+from paceline.common.config.spelling import letters_of
 from paceline.common.config.values import is_model
 from paceline.common.types.errors import Described, InvalidRequest
 from paceline.router.request_warnings import Warnings
 from paceline.router.validation import UNKNOWN_FIELD_HINT, UNKNOWN_PARAMETER, check_count
 
 MAX_COMPARED_NAMES = 32  # per request, since each is compared with every known name
-_MAX_COMPARED_CHARS = 64
 _MIN_SIMILARITY = 0.8
 _NONE: Set[str] = frozenset()
 
@@ -88,12 +88,8 @@ class FieldFilter:
 
 def near_miss_of(name: str, candidates: Set[str]) -> str:
     """Return the candidate that ``name`` misspells or writes in another style, or an empty string."""
-    by_letters = {_letters(candidate): candidate for candidate in sorted(candidates)}
-    letters = _letters(name[:_MAX_COMPARED_CHARS])
+    by_letters = {letters_of(candidate): candidate for candidate in sorted(candidates)}
+    letters = letters_of(name)
     similar = difflib.get_close_matches(letters, by_letters, n=1, cutoff=_MIN_SIMILARITY)
     transposed = [known for known in by_letters if sorted(known) == sorted(letters)]  # difflib misses short ones
     return next((by_letters[known] for known in (*similar, *transposed)), "")
-
-
-def _letters(name: str) -> str:
-    return "".join(filter(str.isalnum, name)).casefold()
