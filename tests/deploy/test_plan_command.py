@@ -25,7 +25,8 @@ def gib(quantity):
         (EIGHT_B, "--gpu l40s", 1, "dspark", DSPARK),
         (EIGHT_B, "--gpu l4 --max-model-len 40960 --draft-model none", 2, None, ""),
         (WITH_HEAD, "--gpu h100-sxm", 4, "mtp", ""),
-        (SEVENTY_B, "--gpu h200", 2, "eagle3", EAGLE3),
+        (SEVENTY_B, "--gpu h100-sxm", 2, "eagle3", EAGLE3),  # the head would not fit in 80 decimal GB
+        (SEVENTY_B, "--gpu h200", 2, "eagle3", EAGLE3),  # one holds the weights, and hardly any KV cache
         (SEVENTY_B, "--gpu h200 -- --quantization=fp8", 1, "eagle3", EAGLE3),
     ],
 )
@@ -81,7 +82,7 @@ def test_a_local_model_is_read_from_a_claim(site, tmp_path):
     ("line", "words"),
     [
         (f"{WITH_HEAD} --gpu l4", "it would fit with `-- --quantization=fp8`"),
-        (f"{SEVENTY_B} --gpu h200 -- -tp=1", "--tensor-parallel-size=2"),
+        (f"{SEVENTY_B} --gpu h100-sxm -- -tp=1", "--tensor-parallel-size=2"),
         (f"{EIGHT_B} --gpu l4 --max-model-len 100000", "40,?960"),
         (f"{EIGHT_B} -- -tp=2", "require --gpu"),
     ],

@@ -9,7 +9,7 @@ from paceline.local.gpu.inventory import Gpu
 
 _DATA_CENTER = "https://www.nvidia.com/en-us/data-center"
 _ADA_WHITEPAPER = "https://images.nvidia.com/aem-dam/Solutions/geforce/ada/nvidia-ada-gpu-architecture.pdf"
-_GB = 10**9  # the cautious reading of a data sheet's "GB": the driver and ECC take a part of the memory
+_MIB = 1 << 20
 _LARGE_GPU_BYTES = 64 << 30
 
 
@@ -67,7 +67,7 @@ _L40S = Kernels(
 @dataclass(frozen=True, slots=True)
 class Card:
     name: str
-    memory_bytes: int
+    memory_bytes: int  # the total that nvidia-smi reports; the data sheet's is up to 7 % off
     bytes_per_s: float
     flops: float  # dense bf16, without sparsity
     kernels: Kernels
@@ -76,15 +76,15 @@ class Card:
 
 # Cards without published timings take the kernels of the measured card that has the same kind of memory and links.
 CARDS: dict[str, Card] = {
-    "l4": Card("NVIDIA L4", 24 * _GB, 300e9, 121e12, _L40S, f"{_DATA_CENTER}/l4/"),
+    "l4": Card("NVIDIA L4", 23_034 * _MIB, 300e9, 121e12, _L40S, f"{_DATA_CENTER}/l4/"),
     # Not AWS's A10G, which has the same memory but less compute.
-    "a10": Card("NVIDIA A10", 24 * _GB, 600e9, 125e12, _L40S, f"{_DATA_CENTER}/products/a10-gpu/"),
-    "l40s": Card("NVIDIA L40S", 48 * _GB, 864e9, 362e12, _L40S, f"{_DATA_CENTER}/l40s/"),
-    "a100-40gb": Card("NVIDIA A100 40GB", 40 * _GB, 1555e9, 312e12, _A100, f"{_DATA_CENTER}/a100/"),
-    "a100-80gb": Card("NVIDIA A100 80GB SXM", 80 * _GB, 2039e9, 312e12, _A100, f"{_DATA_CENTER}/a100/"),
-    "h100-sxm": Card("NVIDIA H100 SXM", 80 * _GB, 3350e9, 989e12, _H100, f"{_DATA_CENTER}/h100/"),
-    "h200": Card("NVIDIA H200 SXM", 141 * _GB, 4800e9, 989e12, _H200, f"{_DATA_CENTER}/h200/"),
-    "rtx-4090": Card("NVIDIA GeForce RTX 4090", 24 * _GB, 1008e9, 165.2e12, _L40S, _ADA_WHITEPAPER),
+    "a10": Card("NVIDIA A10", 22_731 * _MIB, 600e9, 125e12, _L40S, f"{_DATA_CENTER}/products/a10-gpu/"),
+    "l40s": Card("NVIDIA L40S", 46_068 * _MIB, 864e9, 362e12, _L40S, f"{_DATA_CENTER}/l40s/"),
+    "a100-40gb": Card("NVIDIA A100 40GB", 40_960 * _MIB, 1555e9, 312e12, _A100, f"{_DATA_CENTER}/a100/"),
+    "a100-80gb": Card("NVIDIA A100 80GB SXM", 81_920 * _MIB, 2039e9, 312e12, _A100, f"{_DATA_CENTER}/a100/"),
+    "h100-sxm": Card("NVIDIA H100 SXM", 81_559 * _MIB, 3350e9, 989e12, _H100, f"{_DATA_CENTER}/h100/"),
+    "h200": Card("NVIDIA H200 SXM", 143_771 * _MIB, 4800e9, 989e12, _H200, f"{_DATA_CENTER}/h200/"),
+    "rtx-4090": Card("NVIDIA GeForce RTX 4090", 24_564 * _MIB, 1008e9, 165.2e12, _L40S, _ADA_WHITEPAPER),
 }
 _KEYS_BY_WORD = {"l4": "l4", "a10": "a10", "a10g": "a10", "l40": "l40s", "l40s": "l40s", "h200": "h200"}
 

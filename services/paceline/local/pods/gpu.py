@@ -36,8 +36,7 @@ def verifier_settings(
     given = config.model_dump(mode="json", include=_PLANNED_SETTINGS, exclude_unset=True)
     spec = ClusterSpec(model=name, engine=VLLM, settings=tuple(as_settings("verifier", given)))
     require_vllm(Configurations(spec), inventory, progress)
-    # Free memory varies from one start to the next, and replicas must arrive at the same drafter and batch size.
-    gpus = [replace(gpu, free_bytes=max(0, gpu.total_bytes - _DRIVER_BYTES)) for gpu in inventory.gpus]
+    gpus = [as_idle(gpu) for gpu in inventory.gpus]
     models = locate_models(spec, progress)
     try:
         planned = plan_replica(spec, models, gpus, may_be_tight=True)
@@ -61,6 +60,11 @@ def verifier_settings(
     for model in models.values():
         resolver.expanded(resolver.fetch_weights(model, progress), progress)
     return {"engine.vllm": vllm_settings(planned)}
+
+
+def as_idle(gpu: Gpu) -> Gpu:
+    """Free memory varies between starts, but ``paceline plan`` and all replicas must choose the same settings."""
+    return replace(gpu, free_bytes=max(0, gpu.total_bytes - _DRIVER_BYTES))
 
 
 def locate_models(spec: ClusterSpec, progress: Progress) -> dict[str, LocalModel]:

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from operator import itemgetter
 from typing import Any
 
 from paceline.common.types.capabilities import NATIVE, VLLM
@@ -28,7 +29,7 @@ from paceline.local.gpu.remedies import Remedies
 from paceline.local.memory import CPU_SESSIONS, MIN_TOKENS_WITH_DRAFT, SESSION_TOKENS, needed_bytes
 from paceline.local.pods.cpu import verifier_bytes
 from paceline.local.pods.fetchers import MetadataFetcher, locate_target
-from paceline.local.pods.gpu import locate_models, plan_replica, vllm_settings
+from paceline.local.pods.gpu import as_idle, locate_models, plan_replica, vllm_settings
 from paceline.local.spec import NO_MODEL, SELF, ClusterSpec, Configurations
 
 GIB = 1 << 30
@@ -114,11 +115,14 @@ def _kv_cache_bytes(plan: GpuPlan, card: Card, ranks: int) -> int:
 
 
 def _gpus(card: Card, count: int) -> list[Gpu]:
-    return [Gpu(str(index), card.name, card.memory_bytes, card.memory_bytes) for index in range(count)]
+    return [as_idle(Gpu(str(index), card.name, card.memory_bytes)) for index in range(count)]
 
 
 def _with_enough_gpus(spec: ClusterSpec, models: Mapping[str, LocalModel], card: Card) -> ClusterSpec:
-    """Add the least tensor parallelism that leaves a useful context, unless the user has chosen it."""
+    """Add the tensor parallelism that serves the most requests per GPU with a useful context, unless it is given.
+
+    Fewer GPUs may hold the weights, but leave so little KV cache that the same load needs more of them in all.
+    """
     checkpoints = {name: Checkpoint.read(model) for name, model in models.items()}
     target = checkpoints[spec.model]
     useful = vllm_launch.context_length(Configurations(spec).verifier.engine.vllm.args) or MIN_TOKENS_WITH_DRAFT
@@ -126,17 +130,20 @@ def _with_enough_gpus(spec: ClusterSpec, models: Mapping[str, LocalModel], card:
     if not vllm_launch.is_given(spec.engine_args, "--tensor-parallel-size", "-tp"):
         sizes = filter(target.divides_among, _PARALLEL_SIZES)
         options += [spec.with_engine_args(f"--tensor-parallel-size={size}") for size in sizes]
+    sessions_per_gpu: list[tuple[ClusterSpec, float]] = []
     for option in options:
+        ranks = vllm_launch.num_ranks(option.engine_args)
         try:
-            division = plan_replica(option, models, _gpus(card, vllm_launch.num_ranks(option.engine_args))).division
+            plan = plan_replica(option, models, _gpus(card, ranks))
         except DoesNotFit as error:
-            if option is options[-1]:
+            if option is options[-1] and not sessions_per_gpu:
                 on_vllm = option.with_settings(f"verifier.engine.name={VLLM}")
                 raise Remedies(on_vllm, checkpoints, _gpus(card, _PARALLEL_SIZES[-1])).added_to(error, {}, 0) from None
             continue
-        if division is None or division.context >= min(useful, target.max_context):
-            return option
-    return options[-1]
+        if plan.division is None or plan.division.context >= min(useful, target.max_context):
+            sessions_per_gpu.append((option, _sessions(plan) / ranks))
+    best, _ = max(sessions_per_gpu, key=itemgetter(1), default=(options[-1], 0))
+    return best
 
 
 def _sessions(plan: GpuPlan) -> int:
