@@ -3,6 +3,7 @@
 _NAMES = {
     "6 85 4": "Intel Skylake",
     "6 106 6": "Intel Ice Lake",
+    "23 1 2": "AMD Zen 1",
     "23 49 0": "AMD Zen 2",
     "25 1 1": "AMD Zen 3",
     "25 17 1": "AMD Zen 4",
