@@ -9,7 +9,8 @@ reasoning model behind the real services, and the one in real_tool_loop/ against
 Those in conversations/ ask the scripted model three questions, directly and through nginx.
 
 The bar: every example succeeds. The exit status shows this even without --check. Every example runs only once, so
---quick changes nothing; `--model fake:` tests the API alone in a fraction of the time, without the real loop.
+--quick changes nothing; `--model fake:` tests the API alone, without the real loop. The tool checks of two
+agent libraries then fail, because the fake model reaches the token limit.
 """
 
 import argparse
