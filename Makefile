@@ -18,7 +18,7 @@ SITE_PACKAGES := -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])'
 SPECULATORS := speculators==0.9.0 hs-connectors==0.9.0 datasets==5.3.0 pandas==3.1.2 pyarrow==27.0.0 dill==0.4.1 \
   multiprocess==0.70.19 xxhash==4.1.0 loguru==0.8.0 pydantic-settings==2.16.3 python-dateutil==4.0.0 pytz==2026.6
 SITE := zensical==0.1.9 zensical-ui==0.0.48 mmdr==0.4.0
-TESTERS := $(shell grep -E '^(grpcio-tools|hatchling|hypothesis|openai|pytest[a-z-]*|scipy)==' constraints.txt)
+TESTERS := $(shell grep -E '^(anthropic|grpcio-tools|hatchling|hypothesis|openai|pytest[a-z-]*|scipy)==' constraints.txt)
 # Three processes keep two cores busy: end-to-end tests spend much of their time waiting.
 PARALLEL ?= -n 3 --dist loadgroup --no-loadscope-reorder
 # Programs that tests of deploy/ use, from conda-forge; copies on the PATH also work.
