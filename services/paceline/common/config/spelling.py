@@ -27,5 +27,5 @@ def either(names: Sequence[str]) -> str:
 
 
 def letters_of(name: str) -> str:
-    """Return the form in which names are compared."""
+    """Return the name's letters and digits in lower case, so that `maxTokens` matches `max_tokens`."""
     return "".join(filter(str.isalnum, name[:_MAX_CHARS].lower()))

@@ -77,7 +77,7 @@ class Card:
 # Cards without published timings take the kernels of the measured card that has the same kind of memory and links.
 CARDS: dict[str, Card] = {
     "l4": Card("NVIDIA L4", 23_034 * _MIB, 300e9, 121e12, _L40S, f"{_DATA_CENTER}/l4/"),
-    # Not AWS's A10G, which has the same memory but less compute.
+    # Not AWS's A10G, which has about the same memory but less compute.
     "a10": Card("NVIDIA A10", 22_731 * _MIB, 600e9, 125e12, _L40S, f"{_DATA_CENTER}/products/a10-gpu/"),
     "l40s": Card("NVIDIA L40S", 46_068 * _MIB, 864e9, 362e12, _L40S, f"{_DATA_CENTER}/l40s/"),
     "a100-40gb": Card("NVIDIA A100 40GB", 40_960 * _MIB, 1555e9, 312e12, _A100, f"{_DATA_CENTER}/a100/"),

@@ -63,7 +63,10 @@ def verifier_settings(
 
 
 def as_idle(gpu: Gpu) -> Gpu:
-    """Free memory varies between starts, but ``paceline plan`` and all replicas must choose the same settings."""
+    """Return the GPU with all its memory free, except what the driver reserves.
+
+    The real free memory varies between starts, but ``paceline plan`` and all replicas must choose the same settings.
+    """
     return replace(gpu, free_bytes=max(0, gpu.total_bytes - _DRIVER_BYTES))
 
 

@@ -119,9 +119,10 @@ def _gpus(card: Card, count: int) -> list[Gpu]:
 
 
 def _with_enough_gpus(spec: ClusterSpec, models: Mapping[str, LocalModel], card: Card) -> ClusterSpec:
-    """Add the tensor parallelism that serves the most requests per GPU with a useful context, unless it is given.
+    """Set --tensor-parallel-size, unless the user has, to the size that serves the most concurrent requests per GPU.
 
-    Fewer GPUs may hold the weights, but leave so little KV cache that the same load needs more of them in all.
+    Only sizes that leave a useful context length count. The smallest one may have so little KV cache that the same
+    load needs more GPUs in total.
     """
     checkpoints = {name: Checkpoint.read(model) for name, model in models.items()}
     target = checkpoints[spec.model]

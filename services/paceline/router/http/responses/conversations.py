@@ -133,6 +133,7 @@ class Conversations:
         """The response's items stay in the store for as long as a later turn has them in its input."""
         storage, tenant = self.storage, caller.tenant
         space, name = storage.responses_of(tenant), _name(caller, response_id)
+        # Read first: a delete that is retried after a lost reply would find nothing.
         existed = name in await storage.texts.read(space, [name], num_links=0)
         await storage.texts.delete(storage.answers_of(tenant), answer_name(caller, response_id))
         await storage.texts.delete(space, name)

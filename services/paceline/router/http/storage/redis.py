@@ -97,7 +97,7 @@ class RedisStore:
         return reply
 
     async def _execute(self, tag: str, command: Command) -> Any:
-        """A call whose reply is lost may have taken effect, so every operation must be idempotent, reply included."""
+        """Retry through an outage. A failed call may have taken effect, so every operation must be idempotent."""
         while True:
             called_at = time.monotonic()
             try:

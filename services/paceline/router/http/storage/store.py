@@ -53,13 +53,13 @@ class Store(Protocol):
         """Add an entry unless it exists. Return False if it needs a node that is neither stored nor in ``nodes``."""
 
     async def swap(self, space: Space, name: bytes, expected: bytes, data: bytes) -> Found | None:
-        """Set an entry without links, or delete it if ``data`` is empty.
+        """Compare and swap an entry that has no links: set it to ``data``, or delete it if ``data`` is empty.
 
-        If it holds neither ``expected`` nor ``data``, return what it holds instead.
+        If it exists and holds neither ``expected`` nor ``data``, leave it unchanged and return what it holds.
         """
 
     async def delete(self, space: Space, name: bytes) -> None:
-        """It does not tell whether the entry existed, because a retry could not."""
+        """Delete the entry if it exists. There is no result, because a retry cannot tell whether it existed."""
 
     async def sweep(self, space: Space) -> float | None:
         """Remove some expired entries. Return the seconds until the next one expires, or None if none is left."""
