@@ -30,22 +30,27 @@ MAX_TOKENS = 128
 async def open_page(
     browser: Any, router: Router, keys: Keys = OPEN, jaeger_url: str = "", **device: Any
 ) -> AsyncIterator[Any]:
-    """Open the page in a browser. Script errors, console errors and requests to other hosts fail the test."""
+    """Open the page in a browser.
+
+    Script errors, console errors and requests to other hosts fail the test, unless they contain a text of
+    ``page.expected_errors``. The list applies when the page has closed, because the page polls until then.
+    """
     listener = shared_socket("127.0.0.1", 0)
     url = f"http://127.0.0.1:{listener.getsockname()[1]}"
     server = HttpServer(http_app(router, keys, jaeger_url=jaeger_url), listener, grace_s=1)
     await server.start()
     errors: list[str] = []
+    expected_errors = ["401 (Unauthorized)", "400 (Bad Request)"]
     try:
         async with blank_page(browser, errors, lambda request: request.url.startswith(url), **device) as page:
-            page.server, page.errors = server, errors
+            page.server, page.expected_errors = server, expected_errors
             await page.goto(url)
             await page.locator("#model-name:not(:empty), #key-form:visible").wait_for()
             await set_option(page, "Max tokens", str(MAX_TOKENS))
             yield page
     finally:
         await server.stop()
-    assert not [text for text in errors if "401 (Unauthorized)" not in text and "400 (Bad Request)" not in text]
+    assert not [text for text in errors if not any(expected in text for expected in expected_errors)]
 
 
 async def set_option(page: Any, label: str, value: str) -> None:

@@ -175,6 +175,7 @@ async def test_an_answer_that_breaks_off_stays_on_screen_and_in_the_history(brow
         await set_option(page, "Max tokens", "4096")
         await start_answer(page, "One")
         await page.locator("#conversation").evaluate("box => box.scrollTo({ top: 0 })")
+        page.expected_errors.append("net::ERR_")
         await page.server.stop()
         assert (await notice(page)).startswith("The connection to the server was lost. Check")
         shown = await page.locator("[aria-busy=false] .text").text_content()
@@ -183,7 +184,6 @@ async def test_an_answer_that_breaks_off_stays_on_screen_and_in_the_history(brow
         await until(page.get_by_label("Message").input_value, "the unsent message to return")
         assert await page.get_by_label("Message").input_value() == "Go on"
         assert history(bodies[-1]) == ["Go", shown, "Go on"]
-        page.errors[:] = [text for text in page.errors if "net::ERR_" not in text]
 
 
 async def test_errors_are_in_the_users_words_and_in_view(browser):
