@@ -9,8 +9,7 @@ reasoning model behind the real services, and the one in real_tool_loop/ against
 Those in conversations/ ask the scripted model three questions, directly and through nginx.
 
 The bar: every example succeeds. The exit status shows this even without --check. Every example runs only once, so
---quick changes nothing; `--model fake:` tests the API alone, without the real loop. The tool checks of two
-agent libraries then fail, because the fake model reaches the token limit.
+--quick changes nothing; `--model fake:` tests the API alone, and skips the checks that need a real model.
 """
 
 import argparse
@@ -40,7 +39,7 @@ from paceline.router.tenants.auth import OPEN, AllowedHosts, load_keys
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run
 from tests.acceptance.clients import tides
-from tests.acceptance.clients.gateway import nginx
+from tests.acceptance.clients.gateway import find_nginx, nginx
 from tests.acceptance.clients.results import CheckResult, print_table
 from tests.acceptance.status_lines import status_lines
 from tests.e2e.programs import up
@@ -120,9 +119,13 @@ async def run_client(
     return results
 
 
+def is_fake(model: str) -> bool:
+    return model.partition(":")[0] == FAKE
+
+
 def tokenizer_folder(model: str, scratch: Path) -> Path:
     """Return a folder with the model's tokenizer, for clients that count tokens themselves."""
-    if model.partition(":")[0] != FAKE:
+    if not is_fake(model):
         return resolve(model).folder
     folder = scratch / "tokenizer"
     folder.mkdir()
@@ -167,8 +170,9 @@ async def run_on_cluster(
         async with up(scratch / "up", "--model", model, "--no-measure", *up_options) as cluster:
             async with httpx.AsyncClient(base_url=cluster.http) as http:
                 (card,) = (await http.get("/v1/models")).raise_for_status().json()["data"]
-            tokenizer = {"TOKENIZER": str(tokenizer_folder(model, scratch))}
-            environment = client_environment(card["id"], cluster.http) | tokenizer
+            environment = client_environment(card["id"], cluster.http)
+            environment["TOKENIZER"] = str(tokenizer_folder(model, scratch))
+            environment["MODEL_IS_FAKE"] = "1" if is_fake(model) else ""
             return await run_clients(examples, clients, scratch, environment, deadline_s)
 
 
@@ -235,12 +239,14 @@ async def measure(arguments: argparse.Namespace) -> bool:
     def chosen(examples: Path) -> list[str]:
         return [client for client in client_packages(examples) if client in (arguments.only or [client])]
 
+    if chosen(CONVERSATIONS):
+        find_nginx()  # fail now, not after the tool loops
     tables = {
         "tool loops, scripted reasoning model": await run_on_scripted_model(chosen(TOOL_LOOPS), arguments.deadline)
     }
     if clients := chosen(CONVERSATIONS):
         tables |= await run_conversations(clients, arguments.deadline)
-    if arguments.model.partition(":")[0] != FAKE and (clients := chosen(REAL_TOOL_LOOP)):
+    if not is_fake(arguments.model) and (clients := chosen(REAL_TOOL_LOOP)):
         target, draft = REAL_PAIR
         results = await run_on_cluster(REAL_TOOL_LOOP, clients, target, ("--draft-model", draft), arguments.deadline)
         tables[f"tool loop, {target}"] = results

@@ -28,15 +28,19 @@ http {{
 """
 
 
+def find_nginx():
+    if (program := shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")) is None:
+        raise SystemExit("nginx is not installed; on Debian, run `apt-get install nginx-light`")
+    return program
+
+
 @asynccontextmanager
 async def nginx(upstream, folder):
     """Yield its URL."""
-    if (program := shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")) is None:
-        raise SystemExit("nginx is not installed; on Debian, run `apt-get install nginx-light`")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     (folder / "nginx.conf").write_text(CONFIG.format(port=port, upstream=upstream))
-    process = await asyncio.create_subprocess_exec(program, "-p", folder, "-c", "nginx.conf", "-e", "stderr")
+    process = await asyncio.create_subprocess_exec(find_nginx(), "-p", folder, "-c", "nginx.conf", "-e", "stderr")
     try:
         await until((folder / "nginx.pid").exists, "nginx to listen")
         yield f"http://127.0.0.1:{port}"

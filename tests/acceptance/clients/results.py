@@ -15,9 +15,13 @@ class CheckResult:
     version: str
     check: str
     error: str = ""
+    skipped: bool = False
 
     def __str__(self) -> str:
-        outcome = f"FAILED: {' '.join(self.error.split())[:MAX_ERROR_CHARS]}" if self.error else "works"
+        if self.error:
+            outcome = f"FAILED: {' '.join(self.error.split())[:MAX_ERROR_CHARS]}"
+        else:
+            outcome = "skipped" if self.skipped else "works"
         return f"{self.client:30}{self.version:10}{self.check.replace('_', ' '):36}{outcome}"
 
 

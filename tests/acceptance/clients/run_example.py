@@ -1,7 +1,7 @@
 """``python -P run_example.py EXAMPLE RESULTS`` runs one client's example, in the clients' environment.
 
 Each public function of the example is one check. Its outcome is appended to RESULTS as a line of JSON: the function's
-name and the error, which is empty on success.
+name, the error, which is empty on success, and whether the check was skipped.
 """
 
 import importlib.util
@@ -10,6 +10,7 @@ import sys
 import traceback
 from pathlib import Path
 from types import FunctionType
+from unittest import SkipTest
 
 MODULE_NAME = "example"  # the file's own name would shadow the client's package
 
@@ -26,14 +27,16 @@ def main() -> None:
     for function in functions:
         if function.__module__ != MODULE_NAME or function.__name__.startswith("_"):
             continue
-        message = ""
+        message, skipped = "", False
         try:
             function()
+        except SkipTest:
+            skipped = True
         except Exception as error:  # noqa: BLE001 - a client may raise anything
             traceback.print_exc()
             message = f"{type(error).__name__}: {error}"
         with results.open("a") as file:
-            file.write(json.dumps([function.__name__, message]) + "\n")
+            file.write(json.dumps([function.__name__, message, skipped]) + "\n")
 
 
 if __name__ == "__main__":

@@ -15,6 +15,10 @@ def works():
     assert "HOME" in os.environ and "SECRET" not in os.environ
 def breaks():
     raise ValueError("no\\nway")
+def needs_a_real_model():
+    from real_model import require_real_model
+    os.environ["MODEL_IS_FAKE"] = "1"
+    require_real_model()
 def _helper():
     raise AssertionError
 """
@@ -33,11 +37,12 @@ def test_every_example_has_its_package() -> None:
 
 async def test_every_public_function_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SECRET", "key")
-    passed, failed = await run_source(tmp_path, EXAMPLE, 240)
+    passed, failed, skipped = await run_source(tmp_path, EXAMPLE, 240)
     assert passed == CheckResult("some-client", "1", "works")
     assert failed == CheckResult("some-client", "1", "breaks", "ValueError: no\nway")
     assert str(passed).endswith("works")
     assert str(failed).endswith("FAILED: ValueError: no way")
+    assert str(skipped).endswith("skipped")
 
 
 @pytest.mark.parametrize(

@@ -14,11 +14,13 @@ from agents import (
     set_tracing_disabled,
 )
 from openai import AsyncOpenAI
+from real_model import require_real_model
 
 set_tracing_disabled(disabled=True)  # traces would go to OpenAI
 
 
 def function_tool_over_responses() -> None:
+    require_real_model()
     _ask(OpenAIResponsesModel(model=os.environ["MODEL"], openai_client=AsyncOpenAI()))
 
 

@@ -6,6 +6,7 @@ from typing import Literal
 from pydantic import BaseModel
 from pydantic_ai import Agent, ModelSettings
 from pydantic_ai.models.openai import OpenAIChatModel
+from real_model import require_real_model
 
 model = OpenAIChatModel(os.environ["MODEL"], settings=ModelSettings(max_tokens=200))
 
@@ -25,6 +26,7 @@ def output_type() -> None:
 
 
 def tool() -> None:
+    require_real_model()
     agent = Agent(model, output_type=CityLocation)
     rolled = []
 
