@@ -13,7 +13,13 @@ from tests.support.waiting import until
 
 NUM_OWNERS = 5
 # The cluster makes these tables small enough to fill in the first half. See docs/design/failures.md.
-BOUNDED_OWNERS = ("Affinity._verifiers", "Tier._written", "LocationTable._buckets", "SegmentFolder._segments")
+BOUNDED_OWNERS = (
+    "Affinity._verifiers",
+    "Reuse._was_reused",
+    "Tier._written",
+    "LocationTable._buckets",
+    "SegmentFolder._segments",
+)
 MAX_TABLE_GROWTH_MB = 0.2  # with their default sizes, they grow by 4 MB
 MAX_OTHER_GROWTH_MB = 1  # one request id for each response of a member would exceed it
 

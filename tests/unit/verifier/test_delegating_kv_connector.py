@@ -202,11 +202,11 @@ class Store(DictStore):
 
 
 class Rig:
-    def __init__(self, store, engine, remote, write, memory_bytes):
+    def __init__(self, store, engine, remote, memory_bytes, **cache_options):
         self.engine = engine
         self.results = asyncio.Queue()
         memory = MemoryTier(memory_bytes, Arena.shared(engine.description.arena_path, populate=False))
-        self.tiers = TieredCache(memory, {"store": store}, write=write)
+        self.tiers = TieredCache(memory, {"store": store}, **cache_options)
         self.verifier = DelegatingVerifier(engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=Words)
         self.executor = DelegatingExecutor(
             self.verifier, remote, connect=OPEN.channel, tiers=self.tiers, wake=self._wake
@@ -256,10 +256,10 @@ def remote_engine(engine):
 
 
 @asynccontextmanager
-async def running(store, engine=None, write=WritePolicy.THROUGH, memory_bytes=1):
+async def running(store, engine=None, write=WritePolicy.THROUGH, memory_bytes=1, **cache_options):
     engine = engine or Engine()
     with remote_engine(engine) as remote:
-        rig = Rig(store, engine, remote, write, memory_bytes)
+        rig = Rig(store, engine, remote, memory_bytes, write=write, **cache_options)
         tasks = [asyncio.create_task(runner.run()) for runner in (*rig.executor.runners, rig.loop)]
         try:
             yield rig
@@ -379,6 +379,17 @@ async def test_a_short_prompt_is_stored_on_its_second_use_even_if_the_engine_has
         rig.engine.blocks.clear()
         await rig.finish("second", PROMPT)
         await until(lambda: len(store.records) == 5)
+
+
+@pytest.mark.parametrize(("tracked_blocks", "num_stored"), [(5, 0), (10, 5)])
+async def test_a_first_use_is_remembered_for_the_configured_number_of_blocks(tracked_blocks, num_stored):
+    store = Store()
+    async with running(store, write=WritePolicy.SELECTIVE, max_tracked_keys=tracked_blocks) as rig:
+        for session_id, tokens in (("first", PROMPT), ("other", PROMPT[::-1]), ("second", PROMPT)):
+            await rig.finish(session_id, tokens)
+            await rig.connector._saver.wait_until_stored()
+            rig.engine.blocks.clear()
+        assert len(store.records) == num_stored
 
 
 @pytest.mark.parametrize("memory_bytes", [1, 1 << 20])

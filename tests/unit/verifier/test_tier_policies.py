@@ -19,7 +19,7 @@ from tests.unit.verifier.verifier_kit import opening
 @pytest.mark.parametrize(("reused_of_five", "stays_allowed"), [(0, False), (1, False), (2, True)])
 def test_first_uses_are_stored_while_a_quarter_of_them_get_a_second(reused_of_five, stays_allowed):
     """All prompts share a first token, which earns only once."""
-    reuse, is_stored = Reuse(alignment=1, allowance_tokens=100), []
+    reuse, is_stored = Reuse(alignment=1, max_prefixes=10_000, allowance_tokens=100), []
     ledger = SessionLedger(opening(tokens=[1] * MIN_PROMPT_TOKENS))
     for number in range(200):
         chain = SimpleNamespace(ledger=ledger, end=11, hash_at=lambda end, number=number: (number * (end > 1), end))

@@ -105,6 +105,7 @@ class TieredCache:
         self.memory = memory
         self.tiers = [Tier(name, store, memory, max_tracked_keys, clock) for name, store in stores.items()]
         self.write_policy = write
+        self.max_tracked_keys = max_tracked_keys
         self.unusable = ""  # why the engine cannot use any tier, for the status
         self.prompt_tokens: Counter[str] = Counter()
         self._clock = clock

@@ -6,7 +6,6 @@ wear out a disk with one-off prompts.
 
 from collections import OrderedDict
 
-from paceline.common.types.table_sizes import TRACKED_BLOCKS
 from paceline.verifier.tiers.chain import Chain
 
 MAX_ALLOWANCE_TOKENS = 1 << 20
@@ -15,8 +14,9 @@ REWARD = 4  # so first uses are stored for as long as a quarter of them get a se
 
 
 class Reuse:
-    def __init__(self, alignment: int, allowance_tokens: int = MAX_ALLOWANCE_TOKENS) -> None:
+    def __init__(self, alignment: int, max_prefixes: int, allowance_tokens: int = MAX_ALLOWANCE_TOKENS) -> None:
         self._alignment = alignment
+        self._max_prefixes = max_prefixes
         self._allowance_tokens = allowance_tokens
         self._was_reused: OrderedDict[bytes, bool] = OrderedDict()  # by prefix hash, oldest first
 
@@ -35,7 +35,7 @@ class Reuse:
         """Remember a text from ``start`` on. Return whether to store that part."""
         for end in range(start + self._alignment, chain.end + 1, self._alignment):
             self._was_reused.setdefault(chain.hash_at(end), False)
-        while len(self._was_reused) > TRACKED_BLOCKS:
+        while len(self._was_reused) > self._max_prefixes:
             self._was_reused.popitem(last=False)
         if chain.ledger.opening.prompt_len < MIN_PROMPT_TOKENS:
             return False

@@ -39,7 +39,7 @@ class Saver:
         self._engine = engine
         self._tiers = tiers
         self._pricing = pricing
-        self._reuse = Reuse(engine.layout.alignment)
+        self._reuse = Reuse(engine.layout.alignment, tiers.max_tracked_keys)
         self._writers = [Writer(tier, tiers.memory) for tier in tiers.tiers]
         self._due: dict[CachedSession, bool] = {}  # with whether to look for their checkpoints
         self._has_due = asyncio.Event()
