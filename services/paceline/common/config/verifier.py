@@ -62,8 +62,8 @@ class CacheConfig(StrictConfig):
     from memory (`back`). `selective` writes long prompts on first use, as long as a quarter of them get a second. A
     verifier that drains also writes its latest prompts."""
     tracked_blocks: int = Field(TRACKED_BLOCKS, ge=1)
-    """Number of blocks that are remembered as used, to recognize a second use, and as written to each store, to write
-    them only once. Each entry takes about 200 bytes."""
+    """Size of the verifier's tables of recent blocks. One table detects a block's second use, and one for each store
+    prevents repeated writes. Each entry takes about 200 bytes."""
 
 
 LOOKUP_TOKENS = 31
