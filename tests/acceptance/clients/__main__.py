@@ -30,8 +30,8 @@ import httpx
 from paceline.common.config.router import RouterConfig
 from paceline.common.runtime.http.server import HttpServer
 from paceline.common.runtime.machine.ports import shared_socket
-from paceline.engine.fake.engine import NAME as FAKE
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
+from paceline.engine.loader.names import is_fake
 from paceline.engine.loader.resolver import resolve
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN, AllowedHosts, load_keys
@@ -117,10 +117,6 @@ async def run_client(
     if any(result.error for result in results):
         print(f"--- {client}\n{log_path.read_text(errors='replace')}")
     return results
-
-
-def is_fake(model: str) -> bool:
-    return model.partition(":")[0] == FAKE
 
 
 def tokenizer_folder(model: str, scratch: Path) -> Path:
